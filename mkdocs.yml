@@ -39,6 +39,7 @@ extra_css:
 
 extra_javascript:
   - accessibility.js
+  - theme.js
 
 hooks:
   - scripts/docs/chinese_search.py

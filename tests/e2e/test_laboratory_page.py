@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import re
-import subprocess
-import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
@@ -22,6 +20,7 @@ from quorate.player.text import to_json
 from tests.support.accessibility import assert_accessible
 from tests.support.deadlines import scaled
 from tests.support.e2e.browser import chromium
+from tests.support.e2e.lab_command import lab_command
 
 pytestmark = pytest.mark.needs("chromium")
 LAPTOP: ViewportSize = {"width": 1366, "height": 768}
@@ -40,13 +39,8 @@ FIND_LAYOUT_PROBLEMS = """() => {
 
 @pytest.fixture(scope="module")
 def url() -> Iterator[str]:
-    command = [sys.executable, "-m", "quorate", "lab", "--port", "0", "--no-browser"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:
-        try:
-            assert server.stdout is not None
-            yield server.stdout.readline().split()[-1]
-        finally:
-            server.terminate()
+    with lab_command() as url:
+        yield url
 
 
 @pytest.fixture(scope="module")
@@ -78,7 +72,8 @@ def page(window: Page, url: str, start_link: str, errors: list[object]) -> Itera
     errors.clear()
     window.set_viewport_size(LAPTOP)
     window.emulate_media(reduced_motion="reduce")
-    window.goto("about:blank")
+    window.goto(f"{url}-/icon.svg")
+    window.evaluate("sessionStorage.clear()")
     window.goto(f"{url}#{start_link}")
     settle(window)
     press(window, "Home")
@@ -306,6 +301,67 @@ def test_errors_are_explained_and_the_reader_can_continue(page: Page) -> None:
     assert page.url.endswith("actions=crash:1") and not page.inner_text("#error")
 
 
+def test_actions_wait_for_a_stopped_server_in_order(page: Page) -> None:
+    page.route("**/-/view", lambda route: route.abort("connectionrefused"))
+    for name in ("Crash node 1", "Step", "Crash node 2"):
+        click(page, name)
+    page.unroute_all()
+    click(page, "Try again")
+    assert page.url.endswith("actions=crash:1,step,crash:2")
+
+
+def test_immediate_reload_loses_no_action(page: Page) -> None:
+    press(page, *["ArrowRight"] * 35)
+    click(page, "Crash node 1")
+    assert page.url.endswith("actions=step:35,crash:1")
+    press(page, "ArrowRight")  # The address gets this step late.
+    page.route("**/-/view", lambda route: None, times=1)
+    with page.expect_request("**/-/view"):
+        page.get_by_role("button", name="Crash node 2").click()
+    page.reload()
+    wait_for_link(page, "actions=step:35,crash:1,step,crash:2$")
+
+
+def test_result_of_an_action_is_scrolled_into_view(page: Page) -> None:
+    page.set_viewport_size({"width": 390, "height": 664})
+    click(page, "Crash node 1")
+    expect(page.get_by_text("Node 1 crashes").first).to_be_in_viewport(ratio=0.99)
+    page.set_viewport_size({"width": 1280, "height": 620})
+    paste(page, "scenario=figure-8&broken=1")
+    press(page, "End")
+    expect(page.get_by_role("alert").filter(has_text="Violation")).to_be_in_viewport(ratio=0.99)
+
+
+def test_focus_moves_on_when_its_control_disappears(page: Page) -> None:
+    paste(page, "nodes=3&actions=hold-timers,timeout:1")
+    page.get_by_role("button", name="1 → 2").press("Enter")
+    page.get_by_role("button", name="Drop").press("Enter")
+    expect(page.get_by_role("button", name="1 → 3")).to_be_focused()
+    page.get_by_role("textbox", name="Value").press("Enter")
+    expect(page.get_by_role("button", name="Submit a write")).to_be_focused()
+    page.get_by_role("link", name="Stories").press("Enter")
+    expect(page.get_by_role("button", name="Next")).to_be_focused()
+    page.get_by_role("link", name="Full controls").press("Enter")
+    expect(page.get_by_role("button", name="Play")).to_be_focused()
+
+
+def test_page_works_in_chinese_without_storage(window: Page, url: str) -> None:
+    assert window.context.browser is not None
+    with window.context.browser.new_page(locale="en-GB") as page:
+        page.add_init_script("""for (const name of ["localStorage", "sessionStorage"])
+          Object.defineProperty(window, name, { get() { throw new DOMException("denied", "SecurityError"); } })""")
+        page.goto(f"{url}#scenario=paxos&broken=1")
+        settle(page)
+        for theme in ("system", "light"):
+            click(page, f"Theme: {theme}")
+        expect(page.locator("html")).to_have_css("color-scheme", "dark")
+        page.get_by_role("combobox", name="Language").select_option("zh")
+        page.get_by_role("button", name="播放").press("End")
+        expect(page.get_by_role("alert").filter(has_text="报告")).to_contain_text("有两个值被选定")
+        paste(page, "nodes=99")
+        expect(page.get_by_role("alert")).to_contain_text("nodes 必须是 3 到 7 之间的整数")
+
+
 def test_language_and_theme_are_applied_and_remembered(page: Page) -> None:
     click(page, "Theme: system")
     click(page, "Theme: light")
@@ -454,6 +510,17 @@ class TestStories:
         expect(page.locator("#story")).to_be_visible()
         settle(page)
         assert page.url.endswith("#story=raft&at=3") and page.is_hidden("#main")
+
+    def test_each_story_keeps_its_place_over_a_visit_and_a_reload(self, page: Page) -> None:
+        paste(page, "story=paxos&at=3")
+        for name, lesson in (("ZAB", "zab"), ("Paxos", "paxos")):
+            page.get_by_role("link", name=name).click()
+            expect(page.get_by_role("link", name="Lesson")).to_have_attribute("href", f"/docs/concepts/{lesson}.md")
+        page.get_by_role("link", name="Full controls").click()
+        expect(page.get_by_role("link", name="Stories")).to_be_visible()
+        page.reload()
+        page.get_by_role("link", name="Stories").click()
+        wait_for_link(page, "#story=paxos&at=3$")
 
     def test_story_keeps_its_address_if_a_step_replaces_it_before_the_hashchange_event(self, page: Page) -> None:
         page.evaluate("""() => new Promise(done => {

@@ -133,9 +133,9 @@ class Laboratory:
 
     def _view_scenario(self, fields: Mapping[str, str], action: str) -> View:
         for field in fields:
-            check_choice("field", field, ("scenario", "broken", "at"))
+            check_choice(Text("field"), field, ("scenario", "broken", "at"))
         name, broken = fields["scenario"], bool(read_number(fields, "broken", 0, 0, 1))
-        check_choice("scenario", name, DEMO_NAMES)
+        check_choice(Text("scenario"), name, DEMO_NAMES)
         if (outcome := self._outcomes.get((name, broken))) is None:
             outcome = self._outcomes[name, broken] = load_demo(name).run(broken)
         length = len(outcome.frames) - 1
@@ -143,7 +143,9 @@ class Laboratory:
         link = outcome.link_at(at)
         if action not in ("", "step"):
             if link is None:
-                raise InvalidLink(f"the scenario {name} is a recording: pick a protocol to control a run")
+                raise InvalidLink(
+                    Text("the scenario {name} is a recording: pick a protocol to control a run", name=name)
+                )
             # A script holds the timers. Without them, the reader's crash of a leader would cause no election.
             if self._session_at(link).runs[0].timers_held and action not in ("hold-timers", "release-timers"):
                 action = f"release-timers,{action}"

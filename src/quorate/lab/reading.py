@@ -115,11 +115,13 @@ def add_laboratory_link(html: str, path: str, laboratory_url: str) -> str:
 
 def read_page(path: str) -> Response:
     """Return the response for a URL path below `/docs/` or `/src/`."""
+    is_chinese = path.startswith("/docs/zh/")
     if (file := _files().get(path)) is None:
-        return text_response("not found: the course is at /docs/concepts/index.md\n", HTTPStatus.NOT_FOUND)
+        problem = Text("not found: the course is at /docs/concepts/index.md")
+        return text_response(f"{problem.in_chinese() if is_chinese else problem}\n", HTTPStatus.NOT_FOUND)
     if image_type := {".svg": "image/svg+xml", ".png": "image/png"}.get(file.suffix):
         return Response(HTTPStatus.OK, image_type, file.read_bytes(), IMAGE_HEADERS)
-    text, is_chinese = file.read_text(encoding="utf-8"), path.startswith("/docs/zh/")
+    text = file.read_text(encoding="utf-8")
     if file.suffix == ".py":
         title, body = file.name, _render_source(path, text)
     else:

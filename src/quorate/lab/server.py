@@ -1,7 +1,7 @@
 """The HTTP server of `quorate lab`.
 
     GET  /, /-/NAME    the files of `page`
-    POST /-/view       a `ViewRequest`, to which the response is a `View`, or 400 with a line of text
+    POST /-/view       a `ViewRequest`, to which the response is a `View`, or 400 with the reason in each language
     GET  /docs, /src   the lessons and source files below these paths (see `reading`)
 
 The server keeps only a cache, because every request carries the whole link (see `laboratory`).
@@ -26,6 +26,7 @@ from quorate.net.http1.messages import BadRequestError, HandlerResult, Request, 
 from quorate.net.http1.rebinding import HostPolicy
 from quorate.net.http1.server import HttpOptions, HttpServer
 from quorate.net.http1.strict_input import parse_body, read_json_object, read_query
+from quorate.player.text import to_json
 from quorate.services.web import CONTENT_TYPES, RESPONSE_HEADERS
 
 HOST: Final = "127.0.0.1"
@@ -80,8 +81,8 @@ class LabServer:
         try:
             return _response("json", self._laboratory.respond(request))
         except InvalidLink as error:
-            return text_response(f"{error}\n", HTTPStatus.BAD_REQUEST)
+            return _response("json", to_json(error.text), HTTPStatus.BAD_REQUEST)
 
 
-def _response(extension: str, content: bytes) -> Response:
-    return Response(HTTPStatus.OK, CONTENT_TYPES[extension], content, RESPONSE_HEADERS)
+def _response(extension: str, content: bytes, status: HTTPStatus = HTTPStatus.OK) -> Response:
+    return Response(status, CONTENT_TYPES[extension], content, RESPONSE_HEADERS)

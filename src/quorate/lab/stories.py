@@ -476,7 +476,7 @@ def resolve_story(fields: Mapping[str, str]) -> Mapping[str, str]:
     if "story" not in fields:
         return fields
     for field in fields:
-        check_choice("field", field, ("story", "at"))
-    check_choice("story", fields["story"], STORIES)
+        check_choice(Text("field"), field, ("story", "at"))
+    check_choice(Text("story"), fields["story"], STORIES)
     milestones = load_story(fields["story"])
     return split_fields(milestones[read_number(fields, "at", len(milestones), 1, len(milestones)) - 1].link)

@@ -111,8 +111,8 @@ class ViolationView(msgspec.Struct, frozen=True):
     """A violated guarantee."""
 
     explanation: Text | str
-    report: str = ""
-    """The checker's own message, which is always in English."""
+    report: Text | str = ""
+    """The checker's own message."""
 
 
 class Statistics(msgspec.Struct, frozen=True):

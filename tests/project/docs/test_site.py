@@ -170,6 +170,40 @@ def test_laboratory_keeps_its_position_when_it_leaves_the_home_page(page: Page, 
     expect(page.locator("#story-text")).to_contain_text("A client writes x=1")
 
 
+def test_home_page_keeps_the_run_in_its_address_and_shows_a_violation(page: Page, site_url: str) -> None:
+    page.set_viewport_size({"width": 1366, "height": 768})
+    page.add_init_script("Object.defineProperty(window, 'sessionStorage', { get() { throw new Error('denied'); } })")
+    page.goto(site_url)
+    frame = page.frame_locator(".laboratory")
+    frame.get_by_role("link", name="Paxos").click()
+    frame.get_by_role("button", name="Next").click()
+    expect(page).to_have_url(f"{site_url}#story=paxos&at=2")
+    page.reload()
+    expect(frame.get_by_text("2 / 10")).to_be_visible()
+    page.goto(f"{site_url}#scenario=figure-8")
+    frame.get_by_role("switch", name="Break it").click()
+    frame.get_by_role("switch", name="Break it", checked=True).press("End")
+    violation = frame.get_by_role("alert").filter(has_text="Violation")
+    expect(violation).to_be_in_viewport(ratio=0.99)
+    page.reload()
+    expect(violation).to_be_visible()
+
+
+def test_laboratory_follows_the_theme_and_links_home_and_to_the_lesson(page: Page, site_url: str) -> None:
+    page.goto(site_url)
+    root = page.frame_locator(".laboratory").locator("html")
+    expect(root).to_have_css("color-scheme", "light")
+    page.get_by_title("Switch to dark mode").click()
+    expect(root).to_have_css("color-scheme", "dark")
+    page.reload()
+    expect(root).to_have_css("color-scheme", "dark")
+    page.goto(f"{site_url}lab/#story=zab")
+    expect(page.locator("html")).to_have_css("color-scheme", "dark")
+    expect(page.get_by_role("link", name="Lesson")).to_have_js_property("href", f"{site_url}concepts/zab/")
+    page.get_by_role("link", name="Quorate").click()
+    expect(page).to_have_url(site_url)
+
+
 def test_laboratory_has_its_runtime_and_its_links_lead_to_pages(site: Path) -> None:
     assert (site / "lab/-/runtime/pyodide.asm.wasm").exists()
     assert b"Mozilla Public License" in (site / "lab/licenses.txt").read_bytes()

@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import gzip
-import shutil
-import subprocess
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack
 from dataclasses import replace
 from functools import cache
 from http.server import SimpleHTTPRequestHandler
 from pathlib import Path
 from typing import Any
 
-import httpx
 import pytest
 from mkdocs.exceptions import PluginError
 from playwright.sync_api import Browser, Page, expect
@@ -27,6 +23,7 @@ from scripts.docs.laboratory import LABORATORY, PYODIDE, download, export, sourc
 from tests.support.accessibility import assert_accessible
 from tests.support.deadlines import scaled
 from tests.support.e2e.browser import assert_usable_on_phone, chromium
+from tests.support.e2e.firefox import firefox
 from tests.support.programs import require_program
 from tests.support.static_server import serve_below_subpath
 
@@ -143,7 +140,7 @@ def assert_stories_and_scenarios_play(page: Page) -> None:
         expect_view(page, link)
         page.keyboard.press("ArrowRight")
         expect_view(page, link, "step")
-    page.locator(".brand").click()
+    page.get_by_role("link", name="Stories").click()
     page.locator("#next").click()
     expect(page.locator(".milestones .reached")).to_have_count(2)
 
@@ -184,6 +181,13 @@ def test_invalid_link_is_refused(loaded_page: Page, link: str) -> None:
     assert "This link is not valid" in loaded_page.evaluate(OPEN_LINK, link)
 
 
+def test_python_explains_an_invalid_link_in_the_chosen_language(loaded_page: Page) -> None:
+    loaded_page.evaluate(OPEN_LINK, "nodes=99")
+    for label, language, text in (("Language", "zh", "必须是 3 到 7"), ("语言", "en", "from 3 to 7")):
+        loaded_page.get_by_role("combobox", name=label).select_option(language)
+        expect(loaded_page.get_by_role("alert")).to_contain_text(text)
+
+
 def test_story_and_full_controls_are_accessible(loaded_page: Page, url: str) -> None:
     for link, part in [("story=raft", "#story"), ("protocol=raft&nodes=3", "#main")]:
         loaded_page.goto(f"{url}#{link}")
@@ -221,6 +225,18 @@ def test_stalled_download_shows_progress_and_then_fails_and_a_retry_continues(pa
         expect_view(page, "story=raft&at=2")
 
 
+def test_actions_wait_for_python_in_order_also_over_a_reload(page: Page, url: str) -> None:
+    page.context.route("**/worker.js", lambda route: route.fulfill(content_type="text/javascript", body=""))
+    page.goto(f"{url}#scenario=raft")
+    for name in ("Crash node 1", "Partition node 2 off", "Step", "Partition node 3 off"):
+        page.get_by_role("button", name=name, exact=True).click()
+    expect(page.get_by_role("status")).to_contain_text("Your 4 actions will run")
+    page.context.unroute("**/worker.js")
+    page.reload()
+    page.get_by_role("button", name="Crash node 3").click()
+    page.wait_for_url("**/*crash:1,partition:2,step,partition:2:3,crash:3", timeout=1000 * TIMEOUT_S)
+
+
 @pytest.mark.parametrize(("name", "status"), [(WASM, 404), ("quorate.zip", 200), ("worker.js", 404)])
 def test_missing_or_truncated_file_is_named(page: Page, url: str, name: str, status: int) -> None:
     page.context.route(f"**/{name}", lambda route: route.fulfill(status=status, body=""))
@@ -239,6 +255,11 @@ def test_stories_and_scenarios_play_without_webassembly(page: Page, url: str) ->
     page.add_init_script("delete globalThis.WebAssembly")
     page.goto(url)
     expect(page.locator("#runtime").get_by_role("alert")).to_contain_text("WebAssembly")
+    page.goto(f"{url}#scenario=raft")
+    page.get_by_role("button", name="Crash node 1").click()
+    expect(page.get_by_role("alert").last).to_contain_text("Your actions wait")
+    page.get_by_role("button", name="Step", exact=True).click()
+    expect_view(page, "scenario=raft&at=1")
     assert_stories_and_scenarios_play(page)
     assert_usable_on_phone(page)
 
@@ -266,26 +287,10 @@ def test_build_fails_if_a_scenario_needs_another_library() -> None:
 
 @pytest.mark.soak
 def test_firefox_has_the_digests_of_cpython(url: str) -> None:
-    """Playwright drives only its own build of Firefox, so this test uses WebDriver."""
-    options = {"binary": shutil.which("firefox") or require_program("firefox-esr"), "args": ["-headless"]}
-    capabilities = {"moz:firefoxOptions": options, "timeouts": {"script": int(1000 * TIMEOUT_S)}}
     links = [*RUNS, *(link for name in DEMO_NAMES for link in scenario_ends(name))]
     links += [LABORATORY.view(f"story={name}&at=7").link for name in STORIES]
 
-    def post(address: str, **body: object) -> Any:
-        response = httpx.post(address, json=body, timeout=2 * TIMEOUT_S, trust_env=False)
-        assert response.is_success, response.text
-        return response.json()["value"]
-
-    with ExitStack() as stack:
-        command = [require_program("geckodriver"), "--port", "0"]
-        driver = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
-        stack.callback(driver.terminate)
-        assert driver.stdout is not None
-        sessions = f"http://{driver.stdout.readline().split()[-1]}/session"
-        session = f"{sessions}/{post(sessions, capabilities={'alwaysMatch': capabilities})['sessionId']}"
-        stack.callback(httpx.delete, session, timeout=TIMEOUT_S, trust_env=False)
-        post(f"{session}/url", url=url)
+    with firefox() as window:
+        window.goto(url)
         for link in links:
-            shown = post(f"{session}/execute/sync", script=f"return ({OPEN_LINK})(arguments[0])", args=[link])
-            assert shown == LABORATORY.view(link).digest, link
+            assert window.evaluate(OPEN_LINK, link) == LABORATORY.view(link).digest, link

@@ -8,6 +8,8 @@ from itertools import groupby
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
+from quorate.player.text import Text
+
 MAX_ACTIONS: Final = 10_000
 READ_LEVELS: Final = ("strong", "session", "eventual")
 
@@ -29,6 +31,10 @@ SYNTAX: Final = MappingProxyType(
 
 class InvalidLink(ValueError):
     """The settings or actions of a run are malformed. The message says what is accepted."""
+
+    def __init__(self, text: Text) -> None:
+        super().__init__(text)
+        self.text = text
 
 
 class Action(NamedTuple):
@@ -57,18 +63,28 @@ def parse_actions(text: str, node_count: int) -> tuple[Action, ...]:
     for word in text.split(","):
         name, *arguments = word.split(":")
         if name not in SYNTAX:
-            raise InvalidLink(f"unknown action {word[:40]!r}: expected one of {', '.join(SYNTAX)}")
+            raise InvalidLink(
+                Text("unknown action {word!r}: expected one of {choices}", word=word[:40], choices=", ".join(SYNTAX))
+            )
         usage, pattern = SYNTAX[name]
         if re.fullmatch(pattern, word.removeprefix(name)) is None:
-            raise InvalidLink(f"invalid action {word[:40]!r}: expected {usage}")
+            raise InvalidLink(Text("invalid action {word!r}: expected {usage}", word=word[:40], usage=usage))
         value = arguments.pop() if arguments and not arguments[-1].isdecimal() else ""
         action, count = Action(name, tuple(map(int, arguments)), value), 1
         if name == "step":
             action, count = STEP, max(action.numbers, default=1)
         elif not action.names_message and max(action.numbers, default=0) > node_count:
-            raise InvalidLink(f"invalid action {word!r}: the nodes are numbered from 1 to {node_count}")
+            raise InvalidLink(
+                Text(
+                    "invalid action {word!r}: the nodes are numbered from 1 to {node_count}",
+                    word=word,
+                    node_count=node_count,
+                )
+            )
         if len(actions) + count > MAX_ACTIONS:
-            raise InvalidLink(f"a run has at most {MAX_ACTIONS:,} steps: rewind it or start a new one")
+            raise InvalidLink(
+                Text("a run has at most {limit:,} steps: rewind it or start a new one", limit=MAX_ACTIONS)
+            )
         actions += [action] * count
     return tuple(actions)
 

@@ -11,6 +11,7 @@ from quorate.consensus.api.quorums import Majority
 from quorate.consensus.api.replica import NodeId
 from quorate.lab.textbook.single_decree_paxos.messages import Proposal
 from quorate.lab.textbook.two_phase_commit.messages import Address
+from quorate.player.text import Text
 from quorate.simulation.runtime.violation import Violation
 
 
@@ -29,13 +30,20 @@ class ChosenValueChecker:
         if self._acceptors.is_quorum(accepted_by):
             self.chosen.add(proposal.value)
             if len(self.chosen) > 1:
-                raise Violation("agreement", f"two values were chosen: {b' and '.join(sorted(self.chosen)).decode()}")
+                first, second = (value.decode() for value in sorted(self.chosen))
+                raise Violation(
+                    "agreement", Text("two values were chosen: {first} and {second}", first=first, second=second)
+                )
             if proposal.value not in self.proposed:
-                raise Violation("validity", f"{proposal.value.decode()} was chosen but never proposed")
+                raise Violation(
+                    "validity", Text("{value} was chosen but never proposed", value=proposal.value.decode())
+                )
 
     def on_learned(self, node: NodeId, value: bytes) -> None:
         if value not in self.chosen:
-            raise Violation("validity", f"node {node} learned {value.decode()}, which was not chosen")
+            raise Violation(
+                "validity", Text("node {node} learned {value}, which was not chosen", node=node, value=value.decode())
+            )
 
 
 class DecisionChecker:
@@ -49,8 +57,16 @@ class DecisionChecker:
     def on_decision(self, host: Address, number: int, committed: bool) -> None:
         first_host = self._first_hosts.setdefault(number, host)
         if self.decisions.setdefault(number, committed) != committed:
-            first, second = ("aborted", "committed") if committed else ("committed", "aborted")
-            raise Violation("agreement", f"{first_host} {first} transaction {number}, but {host} {second} it")
+            committer, aborter = (host, first_host) if committed else (first_host, host)
+            raise Violation(
+                "agreement",
+                Text(
+                    "{committer} committed transaction {number}, but {aborter} aborted it",
+                    committer=committer,
+                    number=number,
+                    aborter=aborter,
+                ),
+            )
 
 
 class ConvergenceChecker:
@@ -77,7 +93,15 @@ class ConvergenceChecker:
         """Check the sorted elements of a replica."""
         expected = sorted(set(self._surviving(received).values()))
         if elements != expected:
-            raise Violation("convergence", f"node {node} has {elements}, but its updates result in {expected}")
+            raise Violation(
+                "convergence",
+                Text(
+                    "node {node} has {elements}, but its updates result in {expected}",
+                    node=node,
+                    elements=elements,
+                    expected=expected,
+                ),
+            )
 
     def _surviving(self, received: Collection[int]) -> dict[int, str]:
         undone = {each for number, additions in self._removals.items() if number in received for each in additions}

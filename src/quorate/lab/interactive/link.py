@@ -13,6 +13,7 @@ from urllib.parse import parse_qsl, quote, urlencode
 
 from quorate.lab.interactive.actions import Action, InvalidLink, format_actions, parse_actions
 from quorate.lab.interactive.systems import PROTOCOLS
+from quorate.player.text import Text
 
 MAX_LINK_LENGTH: Final = 32_000
 MAX_ACTIONS_LENGTH: Final = 31_500
@@ -65,11 +66,13 @@ class Link:
 def split_fields(text: str) -> dict[str, str]:
     """Return the fields of a link, or of a URL that ends with one. Raises `InvalidLink`."""
     if len(text) > MAX_LINK_LENGTH:
-        raise InvalidLink(f"a link has at most {MAX_LINK_LENGTH:,} characters, not {len(text):,}")
+        raise InvalidLink(
+            Text("a link has at most {limit:,} characters, not {length:,}", limit=MAX_LINK_LENGTH, length=len(text))
+        )
     fields: dict[str, str] = {}
     for name, value in parse_qsl(text.rpartition("#")[2], keep_blank_values=True):
         if name in fields:
-            raise InvalidLink(f"the link has the field {name[:40]!r} twice")
+            raise InvalidLink(Text("the link has the field {name!r} twice", name=name[:40]))
         fields[name] = value
     return fields
 
@@ -77,7 +80,7 @@ def split_fields(text: str) -> dict[str, str]:
 def parse_link(fields: Mapping[str, str]) -> Link:
     """Return the run that the fields describe. Missing fields have defaults. Raises `InvalidLink`."""
     for name in fields:
-        check_choice("field", name, ("protocol", "compare", "nodes", "seed", "off", "actions", "at"))
+        check_choice(Text("field"), name, ("protocol", "compare", "nodes", "seed", "off", "actions", "at"))
     defaults = Settings()
     settings = Settings(
         fields.get("protocol", defaults.protocol),
@@ -87,26 +90,46 @@ def parse_link(fields: Mapping[str, str]) -> Link:
         fields.get("compare", ""),
     )
     for name in settings.protocols:
-        check_choice("protocol", name, PROTOCOLS)
+        check_choice(Text("protocol"), name, PROTOCOLS)
     for name in settings.off:
-        check_choice("rule", name, {rule.name: None for each in settings.protocols for rule in PROTOCOLS[each].rules})
+        check_choice(
+            Text("rule"), name, {rule.name: None for each in settings.protocols for rule in PROTOCOLS[each].rules}
+        )
     actions = parse_actions(fields.get("actions", ""), settings.nodes)
     if len(quote(fields.get("actions", ""), safe=":,")) > MAX_ACTIONS_LENGTH:
         raise InvalidLink(
-            f"a run's actions have at most {MAX_ACTIONS_LENGTH:,} characters: rewind it or start a new one"
+            Text(
+                "a run's actions have at most {limit:,} characters: rewind it or start a new one",
+                limit=MAX_ACTIONS_LENGTH,
+            )
         )
     if not settings.compare and any(action.names_message and action.numbers[1:] == (2,) for action in actions):
-        raise InvalidLink("an action names a message of run 2, but the link has no field 'compare'")
+        raise InvalidLink(Text("an action names a message of run 2, but the link has no field 'compare'"))
     return Link(settings, actions, read_number(fields, "at", len(actions), 0, len(actions)))
 
 
-def check_choice(kind: str, value: str, choices: Collection[str]) -> None:
+def check_choice(kind: Text, value: str, choices: Collection[str]) -> None:
     if value not in choices:
-        raise InvalidLink(f"unknown {kind} {value[:40]!r}: expected one of {', '.join(choices)}")
+        raise InvalidLink(
+            Text(
+                "unknown {kind} {value!r}: expected one of {choices}",
+                kind=kind,
+                value=value[:40],
+                choices=", ".join(choices),
+            )
+        )
 
 
 def read_number(fields: Mapping[str, str], name: str, default: int, lowest: int, highest: int) -> int:
     text = fields.get(name, str(default))
     if re.fullmatch("[0-9]{1,9}", text) is None or not lowest <= int(text) <= highest:
-        raise InvalidLink(f"{name} must be a number from {lowest} to {highest}, not {text[:40]!r}")
+        raise InvalidLink(
+            Text(
+                "{name} must be a number from {lowest} to {highest}, not {text!r}",
+                name=name,
+                lowest=lowest,
+                highest=highest,
+                text=text[:40],
+            )
+        )
     return int(text)

@@ -453,8 +453,10 @@ class Run:
         violation = None
         if self.violation is not None:
             check = self.violation.check
-            explanation = self.protocol.explanations.get(check) or Text("The check “{check}” has failed.", check=check)
-            violation = ViolationView(explanation, str(self.violation))
+            explanation = self.protocol.explanations.get(check) or Text(
+                "The check “{check}” has failed.", check=Text(check)
+            )
+            violation = ViolationView(explanation, self.violation.report)
         times_ms = self._commit_times_ms.values()
         mean_ms = round(fmean(times_ms), 1) if times_ms else None
         return Frame(

@@ -1,5 +1,7 @@
 // The laboratory's entry point: opens a story or the full controls, draws the latter, and handles their keyboard.
 
+import "./focus.js";
+import { currentLink, host, setLink } from "./address.js";
 import { $, make, update } from "./base.js";
 import {
   button,
@@ -22,14 +24,15 @@ import {
   isBusy,
   open,
   pause,
+  resume,
   seek,
   start,
   state,
   step,
   togglePlay,
 } from "./session.js";
-import { closeStory, findMilestone, loadStories, openStory, renderStory, storyLink } from "./story.js";
-import { isStatic } from "./transport.js";
+import { closeStory, findMilestone, lastStory, loadStories, openStory, renderStory, storyLink } from "./story.js";
+import { isStatic, load } from "./transport.js";
 import { duration, language, number, t } from "./words.js";
 
 const COPY_NOTICE_MS = 2500;
@@ -99,12 +102,13 @@ async function copyLink() {
 
 function renderHeader() {
   renderRuntime();
+  const help = t("shortcuts");
   document.title = `${t("laboratory")} · Quorate`;
   update(
     $("top"),
     make(
       "a",
-      { className: "brand", href: "#" },
+      { className: "brand", href: isStatic ? "../" : "#", target: "_top" },
       make("img", { src: "-/icon.svg", alt: "" }),
       make("b", {}, "Quorate"),
       make("h1", {}, t("laboratory")),
@@ -113,44 +117,27 @@ function renderHeader() {
     make(
       "div",
       { className: "tools" },
+      !$("story").hidden && state.catalog && readingLink("lesson", lastStory()),
       state.view && [
-        make("a", { id: "to-stories", href: `#${storyLink()}` }, t("stories")),
+        make("a", { id: "to-stories", href: `#${storyLink(lastStory())}` }, t("stories")),
         button(t(copyLabel), copyLink, { id: "copy", "aria-live": "polite" }),
-        make(
-          "button",
-          {
-            type: "button",
-            className: "icon help",
-            popovertarget: "shortcuts",
-            title: t("shortcuts"),
-            "aria-label": t("shortcuts"),
-          },
-          "?",
-        ),
+        button("?", null, { className: "icon help", popovertarget: "shortcuts", title: help, "aria-label": help }),
       ],
       preferenceControls(() => {
         renderHeader();
         renderStory();
         render();
-      }),
+      }).slice(0, host === window ? 2 : 1), // The home page has the theme button.
     ),
   );
+  const kbd = (key) => make("kbd", {}, key);
   const rows = Object.entries(SHORTCUTS).map(([name, keys]) =>
-    make(
-      "tr",
-      {},
-      make(
-        "td",
-        {},
-        keys.map((key) => make("kbd", {}, key)),
-      ),
-      make("td", {}, t(`key.${name}`)),
-    ),
+    make("tr", {}, make("td", {}, keys.map(kbd)), make("td", {}, t(`key.${name}`))),
   );
-  update($("shortcuts"), make("h2", {}, t("shortcuts")), make("table", {}, rows));
+  update($("shortcuts"), make("h2", {}, help), make("table", {}, rows));
 }
 
-function errorNotice({ status, text, retry }) {
+function errorNotice({ status, text }) {
   const kind = { 0: "stopped", 400: state.view ? "refused" : "link", 413: "size" }[status] ?? "server";
   return make(
     "div",
@@ -160,9 +147,9 @@ function errorNotice({ status, text, retry }) {
       {},
       make("b", { className: "bad" }, t(`error.${kind}`, { status })),
       make("br"),
-      status === 0 ? t(isStatic ? "check-connection" : "start-server") : text,
+      status === 0 ? t(isStatic ? "check-connection" : "start-server") : kind !== "size" && say(text),
     ),
-    (kind === "stopped" || kind === "server") && button(t("retry"), retry),
+    (kind === "stopped" || kind === "server") && button(t("retry"), resume),
     button(t("start-over"), () => navigate(""), { className: "main" }),
   );
 }
@@ -174,30 +161,14 @@ function statistics({ messages, heartbeats, writes, commits, mean_commit_ms }) {
     commits: `${commits} / ${writes}`,
     latency: mean_commit_ms === null ? "–" : duration(mean_commit_ms),
   };
-  return make(
-    "dl",
-    {},
-    Object.entries(values).map(([name, value]) =>
-      make(
-        "div",
-        { title: t(`statistic.${name}.title`) },
-        make("dt", {}, t(`statistic.${name}`)),
-        make("dd", {}, value),
-      ),
-    ),
-  );
+  const item = ([name, value]) =>
+    make("div", { title: t(`statistic.${name}.title`) }, make("dt", {}, t(`statistic.${name}`)), make("dd", {}, value));
+  return make("dl", {}, Object.entries(values).map(item));
 }
 
-function readingLinks(view, protocol) {
-  const { reading } = state.catalog;
-  const link = (label, href) => make("a", { href, target: "_blank", title: t("new-tab") }, label);
-  return make(
-    "div",
-    { className: "reading" },
-    link(t("lesson"), say(reading[view.scenario || protocol.name].lesson)),
-    link(t("source"), reading[protocol?.name ?? view.scenario].source),
-  );
-}
+/** Return a link to the `lesson` or the `source` of a protocol or scenario. */
+const readingLink = (kind, name) =>
+  make("a", { href: say(state.catalog.reading[name][kind]), target: "_blank", title: t("new-tab") }, t(kind));
 
 function createRuns(view) {
   runs = view.frames.map((_, run) => {
@@ -235,7 +206,12 @@ function renderRuns(view, durationMs) {
       say(state.catalog.titles[view.scenario] ?? protocol.title),
       isBroken && make("span", { className: "bad" }, t("unsafe")),
     );
-    update(runs[run].heading, title, readingLinks(view, protocol), frame.statistics && statistics(frame.statistics));
+    const links = [
+      readingLink("lesson", view.scenario || protocol.name),
+      readingLink("source", protocol?.name ?? view.scenario),
+    ];
+    const reading = make("div", { className: "reading" }, links);
+    update(runs[run].heading, title, reading, frame.statistics && statistics(frame.statistics));
     runs[run].stage.show(frame, { language, durationMs, conclusion, isPlaying: state.isPlaying });
   });
 }
@@ -248,10 +224,10 @@ function hint(view) {
 
 function render(durationMs = 0) {
   const { view, error, isPlaying } = state;
-  if (hasChanged("header", Boolean(view))) renderHeader();
   update($("error"), error && errorNotice(error));
   Object.assign($("main"), { hidden: !view, ariaBusy: isBusy() });
   if (view || error) closeStory(); // A story stays usable while the full controls load.
+  if (hasChanged("header", Boolean(view), $("story").hidden, lastStory())) renderHeader();
   if (!view) return;
   const settings = JSON.stringify([view.settings, view.scenario, view.broken]);
   if (!isBusy() && hasChanged("settings", settings, language, error, postponed)) renderSettings(view);
@@ -268,21 +244,42 @@ function render(durationMs = 0) {
   transcript.show(view.transcript, language);
 }
 
+/** Scroll to the result of a command. Playback scrolls only to a violation or a conclusion. */
+function reveal({ kind, action, isPlayback }) {
+  if (host !== window && !document.hasFocus()) return; // The reader is elsewhere on the home page.
+  const { frames, transcript, conclusion } = state.view;
+  const scrollTo = (element) => element?.scrollIntoView({ block: "nearest" });
+  const hasEnding = hasViolation(state.view) || conclusion;
+  if (!hasEnding && kind === "open") return scrollTo(runs[0].heading);
+  if (!hasEnding && (isPlayback || kind === "change")) return;
+  const isLatest = (frame) => say(frame.sentence) === say(transcript.at(-1)?.sentence);
+  const run = frames.findIndex(hasViolation(state.view) ? (frame) => frame.violation : isLatest);
+  const parts = action?.startsWith("read") ? [".qp-story", ".qp-read"] : [".qp-story"];
+  for (const part of parts) scrollTo(runs[Math.max(run, 0)].stage.element.querySelector(part));
+}
+
 function route(link) {
   $("menu").hidePopover();
   const milestone = findMilestone(link);
   if (!milestone) return open(link, { isNewEntry: false });
   close();
   openStory(milestone);
+  render();
 }
 
-/** Open a link at once, so that a second click sees the result. A page that embeds this one keeps its history short. */
-function navigate(link) {
-  history[window === top ? "pushState" : "replaceState"](null, "", `#${link}`);
+/** Open a link at once, so that a second click sees the result. */
+function navigate(link, { isNewEntry = true } = {}) {
+  setLink(link, { isNewEntry });
   route(link);
 }
 
-await Promise.all([applyPreferences(), loadStories(navigate)]);
+function followSiteTheme() {
+  document.documentElement.dataset.scheme = host.document.body.dataset.mdColorScheme === "slate" ? "dark" : "light";
+}
+
+// Without the catalog, a story only lacks the link to its lesson. The full controls load it again.
+const loadCatalog = async () => (state.catalog = await load("-/catalog.json").catch(() => null));
+await Promise.all([applyPreferences(), loadStories(navigate), loadCatalog()]);
 $("controls").append(controls.element);
 $("transcript").append(transcript.element);
 controls.listen(window, {
@@ -290,11 +287,12 @@ controls.listen(window, {
   isReady: () => Boolean(state.view),
   onShortcut: () => $("menu").hidePopover(),
 });
-addEventListener("hashchange", ({ newURL }) => {
-  // The event is queued, so a step of the previous run may have replaced the address meanwhile.
-  if (location.href !== newURL) history.replaceState(null, "", newURL);
-  route(new URL(newURL).hash.slice(1));
-});
+// The event is queued, so a step of the previous run may have replaced the address meanwhile.
+addEventListener("hashchange", ({ newURL }) => navigate(new URL(newURL).hash.slice(1), { isNewEntry: false }));
+if (host !== window) {
+  host.addEventListener("hashchange", () => host.location.hash.includes("=") && navigate(currentLink()));
+  new MutationObserver(followSiteTheme).observe(host.document.body, { attributes: true });
+  followSiteTheme();
+}
 if (isStatic) startRuntime();
-start({ render, durationMs: (before, after) => controls.durationMs(before, after) });
-route(location.hash.slice(1));
+start({ route, render, reveal, durationMs: (before, after) => controls.durationMs(before, after) });

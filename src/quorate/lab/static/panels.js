@@ -25,7 +25,7 @@ export const protocolsOf = ({ settings }) =>
   [settings?.protocol, settings?.compare]
     .filter(Boolean)
     .map((name) => state.catalog.protocols.find((each) => each.name === name));
-export const toggleTimers = () => act((view) => (view.timers_held ? "release-timers" : "hold-timers"));
+export const toggleTimers = () => act("toggle-timers");
 
 const canAct = (view) => Boolean(view.settings) && !hasViolation(view);
 const canRead = (view) => protocolsOf(view).some((protocol) => protocol.serves_reads);
@@ -39,19 +39,12 @@ export function write(node) {
   if (!field?.reportValidity()) return;
   act(["write", node, field.value].filter(Boolean).join(":"));
   field.value = "";
-  field.blur(); // The keyboard shortcuts do not work inside the field.
+  if (field.matches(":focus")) $("write").focus(); // The keyboard shortcuts do not work inside the field.
 }
 
 function actOnNode(name, id) {
   if (name === "write") return write(id);
-  if (name !== "partition") return act(`${name}:${id}`);
-  act(({ frames: [{ nodes }] }) => {
-    const isolated = toggled(
-      nodes.filter((node) => node.side).map((node) => node.id),
-      id,
-    );
-    return isolated.length % nodes.length === 0 ? "heal" : `partition:${isolated.join(":")}`;
-  });
+  act(`${name === "partition" ? "toggle-partition" : name}:${id}`);
 }
 
 // --- Settings ---
@@ -164,8 +157,9 @@ function actionsPanel(view) {
       nodes.map(buttonOf),
     );
   const onkeydown = (event) => {
-    // Returning false from this handler would cancel the key.
-    if (event.key === "Enter" && !event.isComposing) write();
+    if (event.key !== "Enter" || event.isComposing) return;
+    event.preventDefault(); // The key would also press the button that receives the focus.
+    write();
   };
   const value = make("input", {
     id: "value",
@@ -186,7 +180,7 @@ function actionsPanel(view) {
     make(
       "div",
       { className: "pair" },
-      button(t("write"), () => write(), { className: "main" }),
+      button(t("write"), () => write(), { id: "write", className: "main" }),
       button(t("heal"), () => act("heal"), { className: nodes.some((node) => node.side) ? "" : "dimmed" }),
     ),
     canRead(view) && row("read", readButton),
@@ -234,16 +228,10 @@ function rulesPanel(view, protocol) {
 
 // --- Menus ---
 
-/** On a phone or in the home page's frame, a read's explanation and card can be outside the window. */
-function revealRead() {
-  const card = document.querySelector(".qp-read");
-  for (const part of [card?.parentElement.previousElementSibling, card]) part?.scrollIntoView({ block: "nearest" });
-}
-
 const readChoices = (node) =>
   READ_LEVELS.map((level) => [
     [t(`read.${level}`), make("small", { className: "quiet" }, t(`read.${level}.hint`))],
-    () => act(`read:${node.id}:${level}`, revealRead),
+    () => act(`read:${node.id}:${level}`),
   ]);
 
 export function openNodeMenu(node, anchor) {

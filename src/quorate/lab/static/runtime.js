@@ -12,13 +12,15 @@ let worker = null;
 let watchdog = null;
 /** The request that awaits the worker's response. The page sends one at a time. */
 let pending = null;
-/** The command that needed Python before it was ready. */
-export let postponed = null;
+/** The number of commands that wait for Python. */
+export let postponed = 0;
+let onReady = null;
 
 /** Thrown for a request that needs Python, while it is loading or after it has failed. */
 export class NotReady extends Error {}
 
 export const isReady = () => status?.phase === "ready";
+export const hasFailed = () => status?.phase === "failed";
 
 export function startRuntime() {
   if (!globalThis.WebAssembly || !globalThis.Worker) return setStatus({ phase: "failed", reason: "unsupported" });
@@ -38,9 +40,10 @@ export function askPython(body) {
   });
 }
 
-/** Run a command once Python is ready. It replaces the previous one, and `null` only cancels that. */
-export function postpone(command) {
-  postponed = command;
+/** Show how many commands wait, and call `resume` once Python is ready. */
+export function postpone(count, resume = null) {
+  postponed = count;
+  onReady = resume;
   renderRuntime();
 }
 
@@ -55,7 +58,7 @@ function setStatus(next) {
     worker.terminate();
     pending?.reject(new NotReady());
   }
-  if (isReady()) postponed?.();
+  if (isReady()) onReady?.();
   renderRuntime();
 }
 
@@ -67,24 +70,18 @@ export function renderRuntime() {
   $("runtime").classList.toggle("awaited", Boolean(postponed));
   const message = (role, ...content) => make("span", { id: `runtime-${role}`, role }, content);
   if (phase === "failed") {
+    const fallback = t(postponed > 0 ? "runtime.fallback-awaited" : "runtime.fallback");
     update(
       $("runtime"),
-      message(
-        "alert",
-        make("b", { className: "bad" }, text),
-        " ",
-        t("runtime.fallback"),
-        " ",
-        make("code", {}, detail),
-      ),
+      message("alert", make("b", { className: "bad" }, text), ` ${fallback} `, make("code", {}, detail)),
       make("button", { type: "button", onclick: startRuntime }, t("retry")),
-      postponed && make("a", { href: "#" }, t("stories")),
+      postponed > 0 && make("a", { href: "#" }, t("stories")),
     );
   } else {
     const value = phase === "downloading" && { value: percent };
     update(
       $("runtime"),
-      message("status", text, " ", postponed && t("runtime.awaited")),
+      message("status", text, " ", postponed > 0 && t("runtime.awaited", { count: postponed })),
       isReady()
         ? make("a", { href: "licenses.txt", target: "_blank", title: t("new-tab") }, t("runtime.licenses"))
         : make("progress", { max: 100, ...value, "aria-label": text }),

@@ -1,15 +1,11 @@
 // Turns the reader's commands into requests to lab/laboratory.py, and keeps the address bar equal to the run's link.
 //
 // Commands wait in a queue, and each builds its request from the response to the previous one. Fast clicks therefore
-// have the same effect as slow ones.
+// have the same effect as slow ones. If Python or the server is not available, they wait for it in the same order.
 
-import { NotReady, postpone } from "./runtime.js";
+import { currentLink, keepOverReload, setLink } from "./address.js";
+import { hasFailed, NotReady, postpone } from "./runtime.js";
 import { call, load } from "./transport.js";
-
-// Safari allows 100 changes of the address in 30 seconds, so those beyond a burst are delayed.
-const ADDRESS_BURST = 30;
-const ADDRESS_WINDOW_MS = 30_000;
-const ADDRESS_DELAY_MS = 500;
 
 /**
  * `view` is the server's last `View`. `error` has the `status` and `text` of a failed request; status 0 means no
@@ -18,10 +14,10 @@ const ADDRESS_DELAY_MS = 500;
 export const state = { catalog: null, view: null, error: null, isPlaying: false };
 
 const queue = [];
+/** The commands that could not run yet. They return to the queue before the next command. */
+const waiting = [];
 let page;
 let playTimer = null;
-let addressTimer = null;
-let recentAddressChanges = 0;
 /**
  * Whether an action starts playback, because a new reader expects to see its effect: "always" after a story, otherwise
  * for a "leaderless-write", and "never" once the reader has paused, stepped or rewound.
@@ -31,15 +27,30 @@ let autoplay = "leaderless-write";
 export const isBusy = () => queue.length > 0;
 export const hasViolation = (view) => view.frames.some((frame) => frame.violation);
 
-/** The page provides `render(durationMs)` and `durationMs(before, after)`. */
+/**
+ * Open the run or story that the reader left or asked for. The page provides `route(link)`, `render(durationMs)`,
+ * `reveal(command)` and `durationMs(before, after)`.
+ */
 export function start(callbacks) {
   page = callbacks;
+  const [link, ...actions] = keepOverReload("run", unfinishedRun) ?? [currentLink()];
+  if (link) setLink(link);
+  page.route(link);
+  for (const action of actions) action === "step" ? step() : act(action);
+}
+
+/** Return the latest link, which the address may not have yet, and the reader's actions that follow it. */
+function unfinishedRun() {
+  const commands = [...queue, ...waiting].filter((each) => !each.isCancelled && !each.isPlayback);
+  const link = commands[0]?.link ?? state.view?.link ?? location.hash.slice(1);
+  const end = commands.findIndex((each, index) => index > 0 && !each.action);
+  return [link, ...commands.slice(0, end < 0 ? undefined : end).flatMap((each) => each.action ?? [])];
 }
 
 /** Leave the run for a story, and ignore the response to a request that is in flight. */
 export function close() {
-  postpone(null);
-  cancelAddressChange();
+  postpone(0);
+  waiting.length = 0;
   queue.splice(1);
   if (isBusy()) queue[0].isCancelled = true;
   Object.assign(state, { view: null, error: null });
@@ -49,9 +60,8 @@ export function close() {
 
 /** Show another run. The browser's Back button returns to the current one. */
 export function open(link, { isNewEntry = true } = {}) {
-  if (!isNewEntry) cancelAddressChange();
   state.isPlaying = false;
-  enqueue({ kind: "open", isNewEntry, request: () => ({ link }) });
+  enqueue({ kind: "open", link, isNewEntry, request: () => ({ link }) });
 }
 
 /** Show the run whose link has the fields that `fieldsOf(view)` returns. */
@@ -60,18 +70,24 @@ export function change(fieldsOf) {
   enqueue({ kind: "change", isNewEntry: true, request: (view) => ({ link: formatLink(fieldsOf(view)) }) });
 }
 
-/** Apply an action, which is a string or a function of the view, and call `onShown` once its result is drawn. */
-export function act(action, onShown) {
+/** Apply an action of a link, or `toggle-timers` or `toggle-partition:NODE`. */
+export function act(action) {
   const hasLeader = state.view?.frames[0].nodes.some((node) => node.state.emphasis === "leader");
-  const isLeaderlessWrite = typeof action === "string" && action.startsWith("write") && !hasLeader;
+  const isLeaderlessWrite = action.startsWith("write") && !hasLeader;
   state.isPlaying ||= autoplay === "always" || (autoplay === "leaderless-write" && isLeaderlessWrite);
   enqueue({
     kind: "act",
-    onShown,
-    request: (view) =>
-      view.settings &&
-      !hasViolation(view) && { link: view.link, action: typeof action === "string" ? action : action(view) },
+    action,
+    request: (view) => view.settings && !hasViolation(view) && { link: view.link, action: resolveToggle(action, view) },
   });
+}
+
+function resolveToggle(action, { timers_held, frames: [{ nodes }] }) {
+  const [name, id] = action.split(":");
+  if (name === "toggle-timers") return timers_held ? "release-timers" : "hold-timers";
+  if (name !== "toggle-partition") return action;
+  const isolated = nodes.filter((node) => Boolean(node.side) !== (node.id === Number(id))).map((node) => node.id);
+  return isolated.length % nodes.length === 0 ? "heal" : `partition:${isolated.join(":")}`;
 }
 
 function stopPlaying() {
@@ -79,9 +95,10 @@ function stopPlaying() {
   autoplay = "never";
 }
 
-export function step({ keepsPlaying = false } = {}) {
-  if (!keepsPlaying) stopPlaying();
-  enqueue({ kind: "step", request: (view) => view.can_step && { link: view.link, action: "step" } });
+export function step({ isPlayback = false } = {}) {
+  if (!isPlayback) stopPlaying();
+  const action = "step";
+  enqueue({ kind: "step", action, isPlayback, request: (view) => view.can_step && { link: view.link, action } });
 }
 
 export function back() {
@@ -122,27 +139,40 @@ const formatLink = (fields) =>
     decodeURIComponent,
   );
 
-async function enqueue(command) {
+function enqueue(command) {
+  // After a failure that may be permanent, waiting actions must not keep the reader from playing or rewinding.
+  const isStuck = hasFailed() || state.error?.status > 0;
+  if (command.kind === "open" || (isStuck && command.kind !== "act")) waiting.length = 0;
+  waiting.push(command);
+  resume();
+}
+
+export async function resume() {
   clearTimeout(playTimer);
-  if (queue.push(command) > 1) return;
+  const wasBusy = isBusy();
+  queue.push(...waiting.splice(0));
+  if (wasBusy) return;
   page.render();
   let durationMs;
   while (isBusy()) {
+    const before = state.view;
     durationMs = await execute(queue[0]);
-    const { onShown } = queue.shift();
+    const command = queue.shift();
     page.render(durationMs);
-    onShown?.();
+    if (state.view && state.view !== before) page.reveal(command);
   }
-  if (state.isPlaying && state.view?.can_step) playTimer = setTimeout(step, durationMs, { keepsPlaying: true });
+  if (state.isPlaying && state.view?.can_step && waiting.length === 0)
+    playTimer = setTimeout(step, durationMs, { isPlayback: true });
 }
 
 /** Update the state, and return how long to show the step, or 0 after a jump. */
-async function execute({ kind, isNewEntry, request, onShown }) {
-  postpone(null);
+async function execute(command) {
+  const { kind, isNewEntry, request } = command;
+  postpone(0);
   const before = kind === "open" ? null : state.view;
   const body = (before || kind === "open") && request(before);
   if (!body) return 0;
-  if (isNewEntry && addressTimer) replaceAddress();
+  command.link = body.link;
   // An action only adds to the transcript, except that taking over a scenario renumbers the steps.
   const kept = body.action && !before.scenario ? before.transcript : [];
   body.transcript_from = kept.length > 0 ? before.at + 1 : 0;
@@ -153,32 +183,21 @@ async function execute({ kind, isNewEntry, request, onShown }) {
     state.view = view;
   } catch (error) {
     if (queue[0].isCancelled) return 0;
-    // The waiting commands assumed that this one would succeed, unless they open another run.
-    while (queue.length > 1 && queue[1].kind !== "open") queue.splice(1, 1);
-    const retry = () => enqueue({ kind, isNewEntry, request, onShown });
-    Object.assign(state, { view: before, isPlaying: false, error: null });
-    if (error instanceof NotReady) postpone(retry);
-    else state.error = { status: error.status ?? 0, text: error.message, retry };
+    // Later commands assumed that this one would succeed, unless they open another run.
+    const failed = [command];
+    while (queue.length > 1 && queue[1].kind !== "open") failed.push(...queue.splice(1, 1));
+    if (queue.length === 1 && ![400, 413].includes(error.status)) waiting.push(...failed);
+    Object.assign(state, { view: before, error: null });
+    if (error instanceof NotReady) postpone(waiting.length, resume);
+    else Object.assign(state, { isPlaying: false, error: { status: error.status ?? 0, text: error.text } });
     return 0;
   }
   state.view.transcript = [...kept, ...state.view.transcript];
   state.error = null;
   if (hasEnded(state.view) && queue.length === 1) state.isPlaying = false;
-  if (isNewEntry || (before?.scenario && !state.view.scenario)) history.pushState(null, "", `#${state.view.link}`);
-  else if (recentAddressChanges < ADDRESS_BURST) replaceAddress();
-  else addressTimer ??= setTimeout(replaceAddress, ADDRESS_DELAY_MS);
+  setLink(state.view.link, {
+    isNewEntry: isNewEntry || (before?.scenario && !state.view.scenario),
+    mayDelay: ["step", "back", "seek"].includes(kind),
+  });
   return body.action ? page.durationMs(before.frames, state.view.frames) : 0;
-}
-
-function cancelAddressChange() {
-  clearTimeout(addressTimer);
-  addressTimer = null;
-}
-
-function replaceAddress() {
-  cancelAddressChange();
-  if (!state.view) return;
-  history.replaceState(null, "", `#${state.view.link}`);
-  recentAddressChanges += 1;
-  setTimeout(() => (recentAddressChanges -= 1), ADDRESS_WINDOW_MS);
 }

@@ -1,5 +1,6 @@
 // The first screen: plays the stories of lab/stories.py from their JSON files, so it needs no Python.
 
+import { keepOverReload } from "./address.js";
 import { $, make, update } from "./base.js";
 import { button, say } from "./panels.js";
 import { language, t } from "./words.js";
@@ -14,7 +15,8 @@ const LONG_STEP_SIMULATED_MS = 5;
 const reducedMotion = matchMedia("(prefers-reduced-motion: reduce)");
 const stories = new Map();
 const stage = new globalThis.QuoratePlayer.Stage({ isSimple: true, hasLogs: false, hasDetails: false });
-/** `at` counts the milestones from 1. */
+/** The last milestone that the reader saw in each story, counted from 1, and the name of the last story. */
+const visited = keepOverReload("stories", () => visited) ?? { last: NAMES[0] };
 let position = { name: NAMES[0], at: 1 };
 let frameIndex = 0;
 let timer = null;
@@ -23,7 +25,8 @@ let navigate;
 const milestones = () => stories.get(position.name);
 const milestone = () => milestones()[position.at - 1];
 const nextName = () => NAMES[(NAMES.indexOf(position.name) + 1) % NAMES.length];
-export const storyLink = (at = position.at) => `story=${position.name}&at=${at}`;
+export const lastStory = () => visited.last;
+export const storyLink = (name, at = visited[name] ?? 1) => `story=${name}&at=${at}`;
 
 /** Load all stories, so that no click has to wait. `onNavigate` receives the link that the reader asks for. */
 export async function loadStories(onNavigate) {
@@ -45,6 +48,7 @@ export function findMilestone(link) {
 export function openStory(target) {
   const isBack = target.name === position.name && target.at < position.at;
   position = target;
+  Object.assign(visited, { last: target.name, [target.name]: target.at });
   clearTimeout(timer);
   const { frames } = milestone();
   frameIndex = isBack || reducedMotion.matches ? frames.length - 1 : 0;
@@ -72,11 +76,11 @@ export function closeStory() {
 }
 
 function goTo(at) {
-  if (at !== position.at && milestones()[at - 1]) navigate(storyLink(at));
+  if (at !== position.at && milestones()[at - 1]) navigate(storyLink(position.name, at));
 }
 
 const back = () => goTo(position.at - 1);
-const next = () => navigate(position.at < milestones().length ? storyLink(position.at + 1) : `story=${nextName()}`);
+const next = () => (position.at < milestones().length ? goTo(position.at + 1) : navigate(`story=${nextName()}`));
 
 function onKey(event) {
   const { key, target } = event;
@@ -111,7 +115,7 @@ export function renderStory() {
   update(
     $("story-tabs"),
     NAMES.map((each) =>
-      make("a", { href: `#story=${each}`, "aria-current": each === name && "page" }, t(`story.${each}`)),
+      make("a", { href: `#${storyLink(each)}`, "aria-current": each === name && "page" }, t(`story.${each}`)),
     ),
   );
   update(

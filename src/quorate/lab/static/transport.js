@@ -10,7 +10,7 @@ export const isStatic = "static" in document.body.dataset;
 
 const scenarioViews = new Map();
 
-/** Return one of the page's JSON files. An error has the response's `status`, if there was a response. */
+/** Return one of the page's JSON files. An error has a `status` and a `text`, if there was a response. */
 export const load = async (path) => parse(await fetch(path, { signal: AbortSignal.timeout(FILE_TIMEOUT_MS) }));
 
 /** Return the `View` for a `ViewRequest`. Fails like `load`, or with `NotReady`. */
@@ -22,8 +22,9 @@ export async function call(request, catalog) {
 
 async function parse(response) {
   if (response.ok) return response.json();
-  const isErrorPage = response.headers.get("content-type")?.includes("html");
-  throw Object.assign(new Error(isErrorPage ? response.url : await response.text()), { status: response.status });
+  // The reason for a 400 is a `Text`. Other errors have English bodies, so the page explains their status instead.
+  const text = response.status === 400 ? await response.json().catch(() => response.url) : response.url;
+  throw Object.assign(new Error(), { status: response.status, text });
 }
 
 /** Return a scenario's view from the site's build, or null if the request is one for Python. */
@@ -39,7 +40,8 @@ async function precomputedView({ link, action = "", transcript_from }, catalog) 
   const isPlayback = isValid && ["", "step"].includes(action);
   // A scenario without settings is a recording, whose modules the worker does not have.
   if (views[0].settings && (isReady() || !isPlayback)) return null;
-  if (!isPlayback) throw Object.assign(new Error(t("recording-link", { last: views.length - 1 })), { status: 400 });
+  if (!isPlayback)
+    throw Object.assign(new Error(), { status: 400, text: t("recording-link", { last: views.length - 1 }) });
   const shown = views.slice(0, Number(at) + (action ? 2 : 1));
   return { ...shown.at(-1), transcript: shown.slice(transcript_from).flatMap((view) => view.transcript) };
 }

@@ -6,6 +6,7 @@ const RESPOND = `
 import msgspec
 from quorate.lab.interactive.actions import InvalidLink
 from quorate.lab.laboratory import Laboratory, ViewRequest
+from quorate.player.text import to_json
 
 laboratory = Laboratory()
 
@@ -13,7 +14,7 @@ def respond(body):
     try:
         return 200, laboratory.respond(msgspec.json.decode(body, type=ViewRequest)).decode()
     except InvalidLink as error:
-        return 400, str(error)
+        return 400, to_json(error.text).decode()
 
 respond
 `;

@@ -278,7 +278,8 @@ globalThis.QuoratePlayer = (() => {
 
     #drawEnding(conclusion) {
       const { violation } = this.#frame;
-      const report = violation?.report && make("div", "qp-report", `${this.#say(WORDS.report)}: ${violation.report}`);
+      const report =
+        violation?.report && make("div", "qp-report", [WORDS.report, violation.report].map(this.#say).join(": "));
       if (report) report.tabIndex = 0; // A long report scrolls.
       return [
         violation &&

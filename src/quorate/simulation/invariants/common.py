@@ -66,6 +66,7 @@ from quorate.consensus.api.replica import (
     SnapshotSent,
     Wake,
 )
+from quorate.player.text import Text
 from quorate.simulation.invariants.durable_log import LogModel
 from quorate.simulation.invariants.membership import ConfigurationHistory
 from quorate.simulation.runtime.violation import Violation
@@ -287,7 +288,10 @@ class GroupInvariants:
             self._check_confirmed_reads(view, effects.reads_confirmed)
         for read_id in effects.reads_failed:
             if view.pending_reads.pop(read_id, None) is None:
-                raise Violation("read index", f"node {node} failed read {read_id}, which is not pending")
+                raise Violation(
+                    "read index",
+                    Text("node {node} failed read {read_id}, which is not pending", node=node, read_id=read_id),
+                )
             self.counts.reads_failed += 1
 
     def learn_commit(self, node: NodeId, commit_index: int) -> None:
@@ -297,7 +301,12 @@ class GroupInvariants:
             entry = view.written.entries.get(len(self.committed) + 1)
             if entry is None:
                 raise Violation(
-                    "durable quorum", f"node {node} committed index {commit_index}, which is not in its log"
+                    "durable quorum",
+                    Text(
+                        "node {node} committed index {commit_index}, which is not in its log",
+                        node=node,
+                        commit_index=commit_index,
+                    ),
                 )
             self._commit(view, entry)
         self._record_commit_terms(view, None)
@@ -314,13 +323,23 @@ class GroupInvariants:
         leadership = view.leadership
         if leadership.role is not Role.LEADER or not leadership.ready:
             raise Violation(
-                "quorum contact", f"node {node} reported quorum contact at {contact_ms} ms but is not a ready leader"
+                "quorum contact",
+                Text(
+                    "node {node} reported quorum contact at {contact_ms} ms but is not a ready leader",
+                    node=node,
+                    contact_ms=contact_ms,
+                ),
             )
         if contact_ms > view.now_ms:
             raise Violation(
                 "quorum contact",
-                f"node {node}, whose clock reads {view.now_ms} ms, reported quorum contact in the future, at "
-                f"{contact_ms} ms",
+                Text(
+                    "node {node}, whose clock reads {now_ms} ms, reported quorum contact in the future, at "
+                    "{contact_ms} ms",
+                    node=node,
+                    now_ms=view.now_ms,
+                    contact_ms=contact_ms,
+                ),
             )
         if self._latest_elected_term <= leadership.term:
             return
@@ -329,9 +348,18 @@ class GroupInvariants:
             if term > leadership.term and elected_at_s < contact_s - self._clock_slack_s:
                 raise Violation(
                     "quorum contact",
-                    f"node {node} reported quorum contact in term {leadership.term} at {contact_s:.6f} s (local time "
-                    f"{contact_ms} ms), but node {self._leader_by_term[term]} was elected in term {term} at "
-                    f"{elected_at_s:.6f} s",
+                    Text(
+                        "node {node} reported quorum contact in term {own_term} at {contact_s:.6f} s (local "
+                        "time {contact_ms} ms), but node {leader} was elected in term {term} at "
+                        "{elected_at_s:.6f} s",
+                        node=node,
+                        own_term=leadership.term,
+                        contact_s=contact_s,
+                        contact_ms=contact_ms,
+                        leader=self._leader_by_term[term],
+                        term=term,
+                        elected_at_s=elected_at_s,
+                    ),
                 )
 
     def pending_read_ids(self, node: NodeId) -> list[int]:
@@ -372,7 +400,10 @@ class GroupInvariants:
                 prev_term = written.term_at(entry.index - 1)
                 if prev_term is None:
                     raise Violation(
-                        "log matching", f"node {view.node} wrote index {entry.index} after a gap in its log"
+                        "log matching",
+                        Text(
+                            "node {node} wrote index {index} after a gap in its log", node=view.node, index=entry.index
+                        ),
                     )
                 self._check_entry(view.node, entry, prev_term)
                 written.write(record)
@@ -385,8 +416,12 @@ class GroupInvariants:
                 if record.index > view.delivered_index and (install is None or install.index != record.index):
                     raise Violation(
                         "snapshot",
-                        f"node {view.node} compacted through index {record.index} but has applied only through "
-                        f"{view.delivered_index}",
+                        Text(
+                            "node {node} compacted through index {index} but has applied only through {delivered}",
+                            node=view.node,
+                            index=record.index,
+                            delivered=view.delivered_index,
+                        ),
                     )
                 self._check_snapshot(view.node, record.index, record.term)
                 written.write(record)
@@ -399,8 +434,15 @@ class GroupInvariants:
         if seen[1] != prev_term or (seen[0] is not entry and seen[0] != entry):
             raise Violation(
                 "log matching",
-                f"node {node} wrote {describe_entry(entry)} after an entry of term {prev_term}, but another log has "
-                f"{describe_entry(seen[0])} after an entry of term {seen[1]}",
+                Text(
+                    "node {node} wrote {entry} after an entry of term {prev_term}, but another log has {other} "
+                    "after an entry of term {other_term}",
+                    node=node,
+                    entry=describe_entry(entry),
+                    prev_term=prev_term,
+                    other=describe_entry(seen[0]),
+                    other_term=seen[1],
+                ),
             )
 
     def _truncate(self, view: NodeView, record: TruncateFrom) -> None:
@@ -408,8 +450,12 @@ class GroupInvariants:
         if index <= view.delivered_index:
             raise Violation(
                 "state machine safety",
-                f"node {view.node} truncated from index {index} but has already delivered through "
-                f"{view.delivered_index}",
+                Text(
+                    "node {node} truncated from index {index} but has already delivered through {delivered}",
+                    node=view.node,
+                    index=index,
+                    delivered=view.delivered_index,
+                ),
             )
         self.counts.truncations += index <= end_index
         committed_in_range = self.committed[index - 1 : end_index]
@@ -420,7 +466,7 @@ class GroupInvariants:
         if view.quorum_configuration is not view.configuration:
             self._refresh_quorum(view)
         for entry in removed:
-            self._check_quorum(view, entry, "truncates")
+            self._check_quorum(view, entry, Text("truncates"))
 
     def _compact(self, view: NodeView, record: CompactedThrough) -> None:
         """Set the base configuration to the one in effect at the snapshot, from the record or else the log."""
@@ -433,20 +479,36 @@ class GroupInvariants:
         if index > view.delivered_index:
             raise Violation(
                 "snapshot",
-                f"node {view.node} has a snapshot at index {index} but has delivered only through "
-                f"{view.delivered_index}",
+                Text(
+                    "node {node} has a snapshot at index {index} but has delivered only through {delivered}",
+                    node=view.node,
+                    index=index,
+                    delivered=view.delivered_index,
+                ),
             )
 
     def _check_snapshot(self, node: NodeId, index: int, term: int) -> None:
         if index > len(self.committed):
             raise Violation(
-                "snapshot", f"node {node} has a snapshot at index {index} but the commit index is {len(self.committed)}"
+                "snapshot",
+                Text(
+                    "node {node} has a snapshot at index {index} but the commit index is {commit_index}",
+                    node=node,
+                    index=index,
+                    commit_index=len(self.committed),
+                ),
             )
         entry = self.committed[index - 1]
         if entry.term != term:
             raise Violation(
                 "snapshot",
-                f"node {node} has a snapshot at {index}/{term} but the committed entry is {describe_entry(entry)}",
+                Text(
+                    "node {node} has a snapshot at {index}/{term} but the committed entry is {entry}",
+                    node=node,
+                    index=index,
+                    term=term,
+                    entry=describe_entry(entry),
+                ),
             )
 
     def _install(self, view: NodeView, install: InstallSnapshot) -> None:
@@ -454,8 +516,12 @@ class GroupInvariants:
         if install.index <= view.delivered_index:
             raise Violation(
                 "state machine safety",
-                f"node {view.node} installed a snapshot at index {install.index} but has already delivered through "
-                f"{view.delivered_index}",
+                Text(
+                    "node {node} installed a snapshot at index {index} but has already delivered through {delivered}",
+                    node=view.node,
+                    index=install.index,
+                    delivered=view.delivered_index,
+                ),
             )
         view.delivered_index = install.index
         self.counts.snapshots_installed += 1
@@ -469,26 +535,39 @@ class GroupInvariants:
             if index != view.delivered_index + 1:
                 raise Violation(
                     "state machine safety",
-                    f"node {view.node} delivered index {index} directly after {view.delivered_index}",
+                    Text(
+                        "node {node} delivered index {index} directly after {delivered}",
+                        node=view.node,
+                        index=index,
+                        delivered=view.delivered_index,
+                    ),
                 )
             if not view.durable.contains(entry):
                 raise Violation(
                     "durable before applied",
-                    f"node {view.node} delivered {describe_entry(entry)} before it was durable on that node",
+                    Text(
+                        "node {node} delivered {entry} before it was durable on that node",
+                        node=view.node,
+                        entry=describe_entry(entry),
+                    ),
                 )
             if index > len(committed):
                 self._commit(view, entry)
             elif committed[index - 1] != entry:
                 raise Violation(
                     "state machine safety",
-                    f"node {view.node} delivered {describe_entry(entry)} but the committed entry is "
-                    f"{describe_entry(committed[index - 1])}",
+                    Text(
+                        "node {node} delivered {entry} but the committed entry is {committed}",
+                        node=view.node,
+                        entry=describe_entry(entry),
+                        committed=describe_entry(committed[index - 1]),
+                    ),
                 )
             view.delivered_index = index
 
     def _commit(self, view: NodeView, entry: Entry) -> None:
         """Append a newly committed entry to `committed`, after checking that it is durable on a quorum."""
-        self._check_quorum(view, entry, "commits")
+        self._check_quorum(view, entry, Text("commits"))
         if is_configuration(entry.payload):
             leader = view.node if view.leadership.role is Role.LEADER else None
             self.history.commit(entry.index, decode_configuration(entry.payload), leader)
@@ -504,13 +583,18 @@ class GroupInvariants:
         for entry in self.committed[len(self._commit_terms) :]:
             self._commit_terms.append(max(current_term, entry.term))
 
-    def _check_quorum(self, view: NodeView, entry: Entry, action: str) -> None:
+    def _check_quorum(self, view: NodeView, entry: Entry, action: Text) -> None:
         holders = self.durable_holders(entry, view.voter_incarnations)
         if not view.quorum.is_quorum(holders):
             raise Violation(
                 "durable quorum",
-                f"node {view.node} {action} {describe_entry(entry)}, which is then durable only on nodes {holders}, "
-                "not on a quorum",
+                Text(
+                    "node {node} {action} {entry}, which is then durable only on nodes {holders}, not on a quorum",
+                    node=view.node,
+                    action=action,
+                    entry=describe_entry(entry),
+                    holders=holders,
+                ),
             )
 
     def durable_holders(self, entry: Entry, voter_incarnations: Sequence[NodeIncarnation]) -> list[NodeId]:
@@ -528,14 +612,28 @@ class GroupInvariants:
         previous, view.leadership = view.leadership, leadership
         term = leadership.term
         if term < previous.term:
-            raise Violation("term monotonicity", f"node {view.node} went back from term {previous.term} to term {term}")
+            raise Violation(
+                "term monotonicity",
+                Text(
+                    "node {node} went back from term {previous} to term {term}",
+                    node=view.node,
+                    previous=previous.term,
+                    term=term,
+                ),
+            )
         if leadership.leader is not None:
             leader = self._leader_by_term.setdefault(term, leadership.leader)
             if leader != leadership.leader:
                 raise Violation(
                     "election safety",
-                    f"node {view.node} reported node {leadership.leader} as the leader of term {term}, but node "
-                    f"{leader} was reported earlier",
+                    Text(
+                        "node {node} reported node {reported} as the leader of term {term}, but node {leader} "
+                        "was reported earlier",
+                        node=view.node,
+                        reported=leadership.leader,
+                        term=term,
+                        leader=leader,
+                    ),
                 )
         if previous.role is Role.LEADER and (leadership.role is not Role.LEADER or previous.term != term):
             self.counts.step_downs += 1
@@ -550,7 +648,8 @@ class GroupInvariants:
     def _on_elected(self, view: NodeView, term: int, true_s: float) -> None:
         if term in self._elected_at_s:
             raise Violation(
-                "election safety", f"node {view.node} was elected in term {term}, which already had a leader"
+                "election safety",
+                Text("node {node} was elected in term {term}, which already had a leader", node=view.node, term=term),
             )
         self._elected_at_s[term] = true_s
         self._latest_elected_term = max(self._latest_elected_term, term)
@@ -564,7 +663,12 @@ class GroupInvariants:
             if commit_term < term and not view.written.contains(entry):
                 raise Violation(
                     "leader completeness",
-                    f"node {view.node} was elected in term {term} without the committed entry {describe_entry(entry)}",
+                    Text(
+                        "node {node} was elected in term {term} without the committed entry {entry}",
+                        node=view.node,
+                        term=term,
+                        entry=describe_entry(entry),
+                    ),
                 )
 
     def _check_ready(self, view: NodeView, term: int) -> None:
@@ -574,8 +678,12 @@ class GroupInvariants:
                 entry = self.committed[index - 1]
                 raise Violation(
                     "ready leader",
-                    f"node {view.node} became a ready leader in term {term} before it delivered "
-                    f"{describe_entry(entry)}",
+                    Text(
+                        "node {node} became a ready leader in term {term} before it delivered {entry}",
+                        node=view.node,
+                        term=term,
+                        entry=describe_entry(entry),
+                    ),
                 )
             index -= 1
 
@@ -585,17 +693,29 @@ class GroupInvariants:
         for read in reads:
             min_index = view.pending_reads.pop(read.read_id, None)
             if min_index is None:
-                raise Violation("read index", f"node {view.node} returned {read} for a read that is not pending")
+                raise Violation(
+                    "read index",
+                    Text("node {node} returned {read} for a read that is not pending", node=view.node, read=read),
+                )
             if read.index < min_index:
                 raise Violation(
                     "read index",
-                    f"node {view.node} returned {read}, but index {min_index} was committed before the read was "
-                    "requested",
+                    Text(
+                        "node {node} returned {read}, but index {min_index} was committed before the read was "
+                        "requested",
+                        node=view.node,
+                        read=read,
+                        min_index=min_index,
+                    ),
                 )
             if read.index > len(self.committed) and not self._is_durable_on_quorum(read.index):
                 raise Violation(
                     "read index",
-                    f"node {view.node} returned {read}, but no entry at that index can have been committed",
+                    Text(
+                        "node {node} returned {read}, but no entry at that index can have been committed",
+                        node=view.node,
+                        read=read,
+                    ),
                 )
             self.counts.reads_confirmed += 1
 
@@ -652,9 +772,18 @@ def _check_recovered(previous: NodeView, recovered_log: LogModel) -> None:
     missing = [index for index, entry in durable.entries.items() if not recovered_log.contains(entry)]
     raise Violation(
         "durability",
-        f"node {previous.node} recovered state {recovered_log.state!r}, compacted index "
-        f"{recovered_log.compacted.index} and last index {recovered_log.end_index}, but before the crash it had "
-        f"durable state {durable.state!r}, compacted index {durable.compacted.index} and last index "
-        f"{durable.end_index}, with {len(previous.unsynced)} writes in flight (missing or changed entries: "
-        f"{sorted(missing)[:10]})",
+        Text(
+            "node {node} recovered state {state!r}, compacted index {compacted} and last index {last}, but "
+            "before the crash it had durable state {old_state!r}, compacted index {old_compacted} and last "
+            "index {old_last}, with {writes} writes in flight (missing or changed entries: {missing})",
+            node=previous.node,
+            state=recovered_log.state,
+            compacted=recovered_log.compacted.index,
+            last=recovered_log.end_index,
+            old_state=durable.state,
+            old_compacted=durable.compacted.index,
+            old_last=durable.end_index,
+            writes=len(previous.unsynced),
+            missing=sorted(missing)[:10],
+        ),
     )

@@ -17,6 +17,7 @@ from quorate.consensus.api.membership import Configuration, decode_configuration
 from quorate.consensus.api.records import CompactedThrough, Entry, Record, RecoveredState, SaveEntry
 from quorate.consensus.api.replica import InstallSnapshot, NodeId
 from quorate.consensus.common.state import QuorumFactory
+from quorate.player.text import Text
 from quorate.simulation.invariants.common import GroupInvariants, NodeView, describe_entry
 from quorate.simulation.runtime.violation import Violation
 
@@ -69,7 +70,12 @@ class PaxosGroupInvariants(GroupInvariants):
             chosen = self.committed[entry.index - 1]
             raise Violation(
                 "chosen value",
-                f"node {view.node} overwrote the chosen entry {describe_entry(chosen)} with {describe_entry(entry)}",
+                Text(
+                    "node {node} overwrote the chosen entry {chosen} with {entry}",
+                    node=view.node,
+                    chosen=describe_entry(chosen),
+                    entry=describe_entry(entry),
+                ),
             )
         view.written.write(record)
         while view.config_changes and view.config_changes[-1][0] >= entry.index:
@@ -83,7 +89,13 @@ class PaxosGroupInvariants(GroupInvariants):
     def _check_snapshot(self, node: NodeId, index: int, term: int) -> None:
         if index > len(self.delivered) or self.delivered[index - 1].term != term:
             raise Violation(
-                "snapshot", f"node {node} has a snapshot at {index}/{term}, but no such entry was delivered"
+                "snapshot",
+                Text(
+                    "node {node} has a snapshot at {index}/{term}, but no such entry was delivered",
+                    node=node,
+                    index=index,
+                    term=term,
+                ),
             )
 
     def _commit(self, view: NodeView, entry: Entry) -> None:
@@ -93,7 +105,11 @@ class PaxosGroupInvariants(GroupInvariants):
             if is_configuration(entry.payload):
                 raise Violation(
                     "chosen value",
-                    f"node {view.node} committed a configuration entry that is void: {describe_entry(entry)}",
+                    Text(
+                        "node {node} committed a configuration entry that is void: {entry}",
+                        node=view.node,
+                        entry=describe_entry(entry),
+                    ),
                 )
             self.void_entries += 1
             entry = Entry(entry.index, 0, b"")
@@ -105,27 +121,44 @@ class PaxosGroupInvariants(GroupInvariants):
             if index != view.delivered_index + 1:
                 raise Violation(
                     "state machine safety",
-                    f"node {view.node} delivered index {index} directly after {view.delivered_index}",
+                    Text(
+                        "node {node} delivered index {index} directly after {delivered}",
+                        node=view.node,
+                        index=index,
+                        delivered=view.delivered_index,
+                    ),
                 )
             durable_entry = view.durable.entries.get(index)
             if durable_entry is None:
                 raise Violation(
                     "durable before applied",
-                    f"node {view.node} delivered {describe_entry(entry)} before it was durable on that node",
+                    Text(
+                        "node {node} delivered {entry} before it was durable on that node",
+                        node=view.node,
+                        entry=describe_entry(entry),
+                    ),
                 )
             if index > len(self.committed):
                 self._commit(view, durable_entry)
             elif durable_entry != self.committed[index - 1]:
                 raise Violation(
                     "state machine safety",
-                    f"node {view.node} delivered {describe_entry(entry)} from its log entry "
-                    f"{describe_entry(durable_entry)}, but the chosen entry is "
-                    f"{describe_entry(self.committed[index - 1])}",
+                    Text(
+                        "node {node} delivered {entry} from its log entry {durable}, but the chosen entry is {chosen}",
+                        node=view.node,
+                        entry=describe_entry(entry),
+                        durable=describe_entry(durable_entry),
+                        chosen=describe_entry(self.committed[index - 1]),
+                    ),
                 )
             if entry != self.delivered[index - 1]:
                 raise Violation(
                     "state machine safety",
-                    f"node {view.node} delivered {describe_entry(entry)} instead of "
-                    f"{describe_entry(self.delivered[index - 1])}",
+                    Text(
+                        "node {node} delivered {entry} instead of {expected}",
+                        node=view.node,
+                        entry=describe_entry(entry),
+                        expected=describe_entry(self.delivered[index - 1]),
+                    ),
                 )
             view.delivered_index = index

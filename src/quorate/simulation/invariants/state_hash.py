@@ -13,6 +13,7 @@ from zlib import crc32
 import msgspec
 
 from quorate.consensus.api.replica import NodeId
+from quorate.player.text import Text
 from quorate.simulation.runtime.violation import Violation
 
 _encode: Final = msgspec.msgpack.Encoder(enc_hook=repr).encode
@@ -84,7 +85,9 @@ class StateHashChecker:
         if expected != checksum:
             self.report_violation(
                 "state machine agreement",
-                f"at state {state_number}, the stores of nodes {first_node} and {node} differ",
+                Text(
+                    "at state {state}, the stores of nodes {a} and {b} differ", state=state_number, a=first_node, b=node
+                ),
             )
 
     def check_partial_checksum(self, node: NodeId, state_number: int, part: bytes, checksum: int) -> None:
@@ -98,5 +101,5 @@ class StateHashChecker:
                 f"{part[:80]!r}",
             )
 
-    def report_violation(self, check: str, text: str) -> None:
+    def report_violation(self, check: str, text: Text | str) -> None:
         self._on_violation(Violation(check, text))

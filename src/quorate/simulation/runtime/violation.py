@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import traceback
 
+from quorate.player.text import Text
+
 
 class Violation(Exception):
     """A guarantee of the system was violated during a simulated run.
@@ -11,14 +13,17 @@ class Violation(Exception):
     Attributes:
         check: Short, stable name of the check, such as "election safety".
         text: Description of what was observed.
+        report: The check and the description, for the laboratory. The checks that its reader can make fail pass a
+            `Text`, which has a translation.
         place: Name of the machine where it was observed, as used in traces. Empty if there is no specific machine.
         at_s: True time of the violation, if it occurred long before it was detected.
     """
 
-    def __init__(self, check: str, text: str, place: str = "", at_s: float | None = None) -> None:
+    def __init__(self, check: str, text: Text | str, place: str = "", at_s: float | None = None) -> None:
         super().__init__(f"{check}: {text}")
         self.check = check
-        self.text = text
+        self.text = str(text)
+        self.report = Text("{check}: {text}", check=Text(check), text=text)
         self.place = place
         self.at_s = at_s
 

@@ -9,6 +9,7 @@ A crash loses the node's messages in flight, so its last broadcast can reach any
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import reduce
 from string import ascii_lowercase
 from typing import Final, NamedTuple
 
@@ -154,7 +155,8 @@ class SynchronousRounds(System):
 
 def _check_agreement(decisions: dict[int, str]) -> None:
     if len(set(decisions.values())) > 1:
-        raise Violation("agreement", ", ".join(f"node {node} decided {each}" for node, each in decisions.items()))
+        parts = [Text("node {node} decided {value}", node=node, value=each) for node, each in decisions.items()]
+        raise Violation("agreement", reduce(lambda first, second: Text("{a}, {b}", a=first, b=second), parts))
 
 
 def _format_set(values: Iterable[str]) -> str:

@@ -193,8 +193,15 @@ def _check_stale_read(read: Read, index: int, missed: Entry) -> None:
     if read.level != "eventual":
         raise Violation(
             "linearizable read" if read.level == "strong" else "session read",
-            f"node {read.node} served {read.name} at index {index}, but the write {label_entry(missed)} at index "
-            f"{missed.index} was acknowledged before the read began",
+            Text(
+                "node {node} served {read} at index {index}, but the write {value} at index {missed} was "
+                "acknowledged before the read began",
+                node=read.node,
+                read=read.name,
+                index=index,
+                value=label_entry(missed),
+                missed=missed.index,
+            ),
         )
 
 

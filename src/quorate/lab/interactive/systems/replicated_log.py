@@ -389,7 +389,9 @@ class ReplicatedLog(System):
         except AssertionError as error:
             if not self._is_modified:
                 raise
-            raise Violation("replica assertion", f"an assertion failed on node {node}: {error}") from error
+            raise Violation(
+                "replica assertion", Text("an assertion failed on node {node}: {error}", node=node, error=error)
+            ) from error
         before, process.status = process.status, process.replica.status()
         saved = [record.entry for record in effects.records if isinstance(record, SaveEntry)]
         step = ReplicaStep(node, before, process.status, effects, saved, self.describe_term(process.status.term))
@@ -446,7 +448,10 @@ class ReplicatedLog(System):
         if process.status.ready:
             for entry in self._acknowledged_early:
                 if entry.term < process.status.term and not process.log.contains(entry):
-                    raise Violation("acknowledged write", f"node {node} leads without the write {label_entry(entry)}")
+                    raise Violation(
+                        "acknowledged write",
+                        Text("node {node} leads without the write {value}", node=node, value=label_entry(entry)),
+                    )
 
     # --- the picture -------------------------------------------------------------------------
 
