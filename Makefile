@@ -49,9 +49,9 @@ help:
 	@echo "make mutants      inject bugs one at a time and check that the simulator finds each (ARGS='--only NAME')"
 	@echo "make crash        kill -9 nodes under load for two minutes (QUORATE_CRASH_SECONDS=600 for longer)"
 	@echo "make coverage     measure the branch coverage of make test, and write a report to htmlcov/"
-	@echo "make peers        install etcd, ZooKeeper, Consul, Chromium and the other programs for tests; uses sudo"
+	@echo "make peers        install etcd, ZooKeeper, Consul, the browsers and the other programs for tests; uses sudo"
 	@echo "make wine         install Wine, under which make soak tests the support for Windows; uses sudo"
-	@echo "make firefox      install Firefox, in which make soak runs the laboratory; uses sudo"
+	@echo "make firefox      install only Firefox and its driver, a part of make peers; uses sudo"
 	@echo "make qemu         install QEMU for make virtual-machines, a part of make soak; uses sudo"
 	@echo
 	@echo "make lint         run only ruff, import-linter and mypy"
@@ -99,7 +99,7 @@ coverage: $(VENV)/.stamp-dev
 peers:
 	scripts/install-peers.sh
 	scripts/install-from-conda.sh
-	@$(MAKE) --no-print-directory node_modules/.package-lock.json
+	@$(MAKE) --no-print-directory firefox node_modules/.package-lock.json
 
 # Biome, TypeScript and axe-core, which check the browser code. npm writes this file after it has installed them.
 node_modules/.package-lock.json: package-lock.json
@@ -149,7 +149,7 @@ soak: $(VENV)/.stamp-integration compile compile-simulator
 	$(BIN)/python -m scripts.soak run $(ARGS)
 
 .PHONY: soak-tests
-soak-tests: $(VENV)/.stamp-integration compile compile-simulator mysql $(if $(CI),peers wine firefox)
+soak-tests: $(VENV)/.stamp-integration compile compile-simulator mysql $(if $(CI),peers wine)
 	$(if $(CI),QUORATE_REQUIRE_PROGRAMS=yes) $(PYTEST) -m 'soak or hypothesis' --hypothesis-profile soak \
 		--ignore=tests/deployment --ignore=tests/virtual_machines $(ARGS)
 
