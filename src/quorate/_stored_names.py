@@ -1,6 +1,6 @@
-"""Fixes the names that Quorate's own classes have in stored data, so that the classes can be renamed and moved.
+"""Keeps the name that one of Quorate's own classes has in stored data after the class was renamed or moved.
 
-Recorded errors, schemas and serialized values name their classes. An application's class appears under its Python name.
+Recorded errors, schemas and serialized values name their classes. Any other class appears under its Python name.
 """
 
 from __future__ import annotations

@@ -43,10 +43,7 @@ Raised by replicated objects (`quorate.Object`):
 
 from __future__ import annotations
 
-from quorate._stored_names import stored_as
 
-
-@stored_as("QuorateError")
 class QuorateError(Exception):
     """Base class of Quorate's public exceptions."""
 
@@ -54,12 +51,10 @@ class QuorateError(Exception):
     """Whether an earlier request with the same idempotency key recorded this error, so the code did not run again."""
 
 
-@stored_as("Refused")
 class Refused(QuorateError):
     """The request had no effect and will not take effect later, so it is safe to retry."""
 
 
-@stored_as("Unavailable")
 class Unavailable(Refused):
     """The cluster could not serve the request in time, because no server was reachable or there was no leader.
 
@@ -68,7 +63,6 @@ class Unavailable(Refused):
     """
 
 
-@stored_as("NotAcquired")
 class NotAcquired(Refused, TimeoutError):
     """A wait for a lock, permit, leadership, barrier or service instance timed out.
 
@@ -77,7 +71,6 @@ class NotAcquired(Refused, TimeoutError):
     """
 
 
-@stored_as("Conflict")
 class Conflict(Refused):
     """A precondition of the write failed, so nothing was changed.
 
@@ -85,12 +78,10 @@ class Conflict(Refused):
     """
 
 
-@stored_as("ClientClosed")
 class ClientClosed(Refused):
     """The client was closed before it could complete the request."""
 
 
-@stored_as("OutcomeUnknown")
 class OutcomeUnknown(QuorateError):
     """No response arrived, so the request may have taken effect or may still take effect later.
 
@@ -98,7 +89,6 @@ class OutcomeUnknown(QuorateError):
     """
 
 
-@stored_as("LockLost")
 class LockLost(QuorateError):
     """A lock, permit or job is no longer held by this client, and another client may hold it now.
 
@@ -107,12 +97,10 @@ class LockLost(QuorateError):
     """
 
 
-@stored_as("LeadershipLost")
 class LeadershipLost(LockLost):
     """This client is no longer the leader of an election, and another client may be the leader now."""
 
 
-@stored_as("Compacted")
 class Compacted(QuorateError):
     """The requested revision is no longer available. Read the current state and continue from its revision.
 
@@ -125,7 +113,6 @@ class Compacted(QuorateError):
         self.revision: int = revision
 
 
-@stored_as("CommandError")
 class CommandError(QuorateError):
     """Base class of the errors that a state machine command raises deliberately.
 
@@ -134,7 +121,6 @@ class CommandError(QuorateError):
     """
 
 
-@stored_as("InvalidState")
 class InvalidState(CommandError):
     """A command was applied, but left a value in the state that violates the declared types.
 
@@ -143,7 +129,6 @@ class InvalidState(CommandError):
     """
 
 
-@stored_as("InvalidCommand")
 class InvalidCommand(QuorateError, ValueError):
     """The call is not a valid command of the class, or its arguments are invalid. Nothing was submitted.
 
@@ -151,7 +136,6 @@ class InvalidCommand(QuorateError, ValueError):
     """
 
 
-@stored_as("NodeStopped")
 class NodeStopped(QuorateError):
     """The command was not submitted because the node has not started, has stopped or has failed.
 
@@ -162,7 +146,6 @@ class NodeStopped(QuorateError):
     """
 
 
-@stored_as("StateMachineFailed")
 class StateMachineFailed(QuorateError):
     """The state machine failed unexpectedly, which stops the node.
 
@@ -170,12 +153,10 @@ class StateMachineFailed(QuorateError):
     """
 
 
-@stored_as("CannotStart")
 class CannotStart(QuorateError):
     """The node cannot start with the given settings, data directory or addresses. The message says what to fix."""
 
 
-@stored_as("ObjectError")
 class ObjectError(QuorateError):
     """Base class of the errors that an object method or transaction raises to reject a call.
 
@@ -195,22 +176,18 @@ class ObjectError(QuorateError):
         return f"{super().__str__()}{vars(self).get('__replay_notice__', '')}"
 
 
-@stored_as("PermanentError")
 class PermanentError(ObjectError):
     """Raised by an activity to fail without a retry. Its job becomes a dead letter at once."""
 
 
-@stored_as("ObjectNotFound")
 class ObjectNotFound(ObjectError):
     """The object does not exist, and it cannot be created implicitly because some field has no default."""
 
 
-@stored_as("ObjectExists")
 class ObjectExists(ObjectError):
     """The object cannot be created because it already exists."""
 
 
-@stored_as("VersionMismatch")
 class VersionMismatch(QuorateError):
     """A state or result does not match this program's declarations, because the cluster runs other code.
 
@@ -220,7 +197,6 @@ class VersionMismatch(QuorateError):
     """
 
 
-@stored_as("VersionRefused")
 class VersionRefused(VersionMismatch, Refused):
     """The call or transaction was not executed, because this program and the cluster declare a class differently.
 
@@ -231,7 +207,6 @@ class VersionRefused(VersionMismatch, Refused):
     """
 
 
-@stored_as("SessionLost")
 class SessionLost(QuorateError):
     """Writes that this client has made or seen may no longer exist on any replica.
 
@@ -244,7 +219,6 @@ class SessionLost(QuorateError):
     """
 
 
-@stored_as("CallFailed")
 class CallFailed(QuorateError):
     """A method or transaction raised an unexpected exception, or exceeded its time or memory limit.
 

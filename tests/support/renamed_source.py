@@ -1,4 +1,4 @@
-"""Copies Quorate's source, and gives every top-level class another name and another module."""
+"""Copies Quorate's source, and gives every top-level class another name and module, and `@stored_as` its old ones."""
 
 from __future__ import annotations
 
@@ -15,8 +15,11 @@ def _rename_classes(source: str) -> str:
         if isinstance(node, ast.ClassDef) and node.end_lineno is not None:
             renamed = f"{node.name}Renamed"
             lines[node.lineno - 1] = lines[node.lineno - 1].replace(f"class {node.name}", f"class {renamed}")
+            has_stored_name = any(ast.unparse(each).startswith("stored_as(") for each in node.decorator_list)
+            keep = "" if has_stored_name else f"keep_name({node.name!r}, module=__name__)({renamed})"
             # Aliases keep the references to the class working, and let `typing` find its module.
             lines[node.end_lineno - 1] += (
+                f"\nfrom quorate._stored_names import stored_as as keep_name\n{keep}"
                 f"\n{node.name} = {renamed}\n{renamed}.__module__ = __name__ + '_moved'"
                 "\nimport sys\nsys.modules[__name__ + '_moved'] = sys.modules[__name__]"
             )

@@ -8,7 +8,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from quorate._stored_names import stored_as
 from quorate.common.duration import Duration, to_seconds
 from quorate.common.runtime.random_source import RandomSource
 
@@ -27,7 +26,6 @@ def backoff_delay_s(initial_s: float, max_s: float, failures: int, random: Rando
     return delay_s if random is None else delay_s * random.randrange(500, 1001) / 1000
 
 
-@stored_as("Backoff", module="quorate.common.retry_policy")
 @dataclass(frozen=True, init=False)
 class Backoff:
     """The delays between the attempts of a queue's job or of an activity. The delay doubles after each failure.

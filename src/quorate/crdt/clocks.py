@@ -53,12 +53,9 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Final, NamedTuple, final
 
-from quorate._stored_names import stored_as
-
 _NO_COUNTS: Final[Mapping[str, int]] = MappingProxyType({})
 
 
-@stored_as("CausalOrder", module="quorate.crdt.clocks")
 class CausalOrder(enum.Enum):
     """The happens-before relation between two events, as determined from their vector clocks."""
 
@@ -112,7 +109,6 @@ class HybridClock:
         self.time = max(self.time, timestamp)
 
 
-@stored_as("VectorClock")
 @final
 class VectorClock:
     """An immutable vector timestamp that counts, per process, the events in an event's causal history.

@@ -15,14 +15,12 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from quorate._stored_names import stored_as
 from quorate.crdt.clocks import VectorClock
 
 Dot: TypeAlias = tuple[str, int]
 """A replica ID, and the number of one of that replica's updates, starting from 1."""
 
 
-@stored_as("CausalContext", module="quorate.crdt.context")
 class CausalContext(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """An immutable set of dots, stored as intervals. Its size depends on the number of replicas and gaps only."""
 

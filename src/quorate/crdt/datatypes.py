@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import ItemsView, Iterable, Iterator, Mapping, MutableSet, Sequence
 from typing import Annotated, Any, Final, Generic, Optional, Self, TypeVar, get_args, get_origin
 
-from quorate._stored_names import stored_as, stored_name
+from quorate._stored_names import stored_name
 from quorate.crdt.context import Dot
 from quorate.crdt.entries import Assignment, Element, Path, Sibling, Tally
 from quorate.crdt.entry_store import EntryStore
@@ -26,12 +26,10 @@ MAX_TOTAL: Final = (1 << 63) - 1
 """The limit for the sum of one replica's increments of a counter, and for the sum of its decrements."""
 
 
-@stored_as("CounterOverflowError")
 class CounterOverflowError(OverflowError):
     """Raised when one replica's increments or decrements of a `Counter` would add up to 2**63 or more."""
 
 
-@stored_as("CRDT")
 class CRDT:
     """The base class of the data types. Instances come from the fields of an `EventualObject`, or from a `Replica`.
 
@@ -87,7 +85,6 @@ class CRDT:
         return f"{type(self).__name__}({self.to_plain()!r})"
 
 
-@stored_as("Counter")
 class Counter(CRDT):
     """An integer to which all replicas add, also known as a PN-counter. `+=` and `-=` work too.
 
@@ -164,7 +161,6 @@ class Counter(CRDT):
         return self.value != 0
 
 
-@stored_as("Set")
 class Set(MutableSet[T], CRDT):
     """A set in which an addition wins over a concurrent removal, also known as an observed-remove set.
 
@@ -246,7 +242,6 @@ class Set(MutableSet[T], CRDT):
         return len(self._index())
 
 
-@stored_as("Register")
 class Register(CRDT, Generic[T]):
     """A single value, for which the last writer wins.
 
@@ -295,7 +290,6 @@ class Register(CRDT, Generic[T]):
         return bool(self._entries(Assignment))
 
 
-@stored_as("MultiValue")
 class MultiValue(CRDT, Generic[T]):
     """A register that keeps all concurrent writes, until a write that has observed them replaces them."""
 
@@ -331,7 +325,6 @@ class MultiValue(CRDT, Generic[T]):
         return bool(self._entries(Sibling))
 
 
-@stored_as("Map")
 class Map(Mapping[K, V], CRDT):
     """A mapping whose values are CRDTs, which may be maps themselves. It iterates in the order of its keys.
 

@@ -13,14 +13,12 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from quorate._stored_names import stored_as
 from quorate.crdt.context import CausalContext, Dot
 
 Path: TypeAlias = tuple[Any, ...]
 """The field name, followed by one key for each enclosing `Map`."""
 
 
-@stored_as("Element", module="quorate.crdt.entries")
 class Element(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     """One addition of a value to a `Set`."""
 
@@ -28,7 +26,6 @@ class Element(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     value: Any
 
 
-@stored_as("Assignment", module="quorate.crdt.entries")
 class Assignment(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
     """One write to a `Register`. Among concurrent writes, the highest timestamp wins, and then the highest dot."""
 
@@ -38,7 +35,6 @@ class Assignment(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
     """The time on the writer's hybrid logical clock."""
 
 
-@stored_as("Sibling", module="quorate.crdt.entries")
 class Sibling(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
     """One write to a `MultiValue`."""
 
@@ -46,7 +42,6 @@ class Sibling(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
     value: Any
 
 
-@stored_as("Tally", module="quorate.crdt.entries")
 class Tally(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
     """One replica's contribution to a `Counter`. It keeps its dot when it changes, and its four totals only grow.
 

@@ -7,7 +7,6 @@ from typing import Final, Generic, NoReturn, TypeVar
 
 import msgspec
 
-from quorate._stored_names import stored_as
 from quorate.crdt.clocks import VectorClock
 from quorate.crdt.context import EMPTY_CONTEXT, CausalContext, Dot, context_of, interval
 from quorate.crdt.datatypes import CRDT, Declaration
@@ -20,7 +19,6 @@ _ROOT: Final = ("",)
 _KEY_TYPES: Final = (str, int, bytes)
 
 
-@stored_as("State", module="quorate.crdt.replica")
 class State(msgspec.Struct, frozen=True, array_like=True):
     """The full state of a replica, or a delta, which is a state that holds only some changes.
 
@@ -64,7 +62,6 @@ class State(msgspec.Struct, frozen=True, array_like=True):
         return bool(self._context.bounds)
 
 
-@stored_as("Replica")
 class Replica(Generic[C]):
     """One copy of a CRDT, which can be changed at any time and merged with the other copies.
 

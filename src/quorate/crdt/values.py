@@ -22,7 +22,6 @@ from typing import Annotated, Any, Final, Literal, NewType, Union, get_args, get
 
 import msgspec
 
-from quorate._stored_names import stored_as
 from quorate.values.declared_types import has_non_finite_decimal
 from quorate.values.schema import CONSTRAINT_NAMES, CodecBuilder, describe_hint
 from quorate.values.type_codecs import MAX_INT, MIN_INT
@@ -33,7 +32,6 @@ _KEY_CLASS_NAMES: Final = frozenset({"builtins.str", "builtins.int", "uuid.UUID"
 _CODEC_ERRORS: Final = (TypeError, ValueError, LookupError, AttributeError, OverflowError, RecursionError)
 
 
-@stored_as("TypeMismatchError")
 class TypeMismatchError(Exception):
     """Raised when stored or merged data was written with a type other than the declared one."""
 

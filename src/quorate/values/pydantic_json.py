@@ -16,7 +16,6 @@ from typing import Annotated, Any, Final, Union, get_args, get_origin
 
 import msgspec
 
-from quorate._stored_names import stored_as
 from quorate.values.declared_types import (
     SECRET_MASK,
     SECRETS,
@@ -45,7 +44,6 @@ _OLDEST_PYDANTIC: Final = (2, 13)
 _DECIMAL_PATTERN: Final = r"^[+-]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]{1,9})?$"
 
 
-@stored_as("InvalidFields")
 class InvalidFields(ValueError):
     """The errors that pydantic found in a value, without the input, which may be secret."""
 

@@ -21,7 +21,7 @@ from typing import Any, Final, TypeAlias
 import msgspec
 from msgspec.msgpack import Ext
 
-from quorate._stored_names import stored_as, stored_name
+from quorate._stored_names import stored_name
 from quorate.values.columns import map_distinct, map_groups, map_items
 from quorate.values.models import derives_from
 
@@ -51,7 +51,6 @@ object_id: Final = id
 """Object IDs differ between processes, so they are compared only within one value and are never encoded."""
 
 
-@stored_as("SerializationError")
 class SerializationError(ValueError):
     """A value does not match its annotation, or bytes do not decode to the annotated type.
 
@@ -71,7 +70,6 @@ class SerializationError(ValueError):
         return f"{self.args[0]} - at `{self._path.lstrip('.')}`" if self._path else str(self.args[0])
 
 
-@stored_as("NotInLayout")
 class NotInLayout(Exception):
     """Raised when a value is encoded for an earlier layout, but uses a field, member or class that was added later."""
 

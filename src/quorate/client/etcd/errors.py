@@ -17,12 +17,10 @@ from types import MappingProxyType
 from typing import Final
 
 from quorate import errors
-from quorate._stored_names import stored_as
 from quorate.net.grpc.status import Code, GrpcError, NotSentError
 from quorate.net.wire.etcd.errors import EtcdError
 
 
-@stored_as("EtcdClientError")
 class EtcdClientError(errors.QuorateError):
     """Base class of the etcd client's exceptions.
 
@@ -40,17 +38,14 @@ class EtcdClientError(errors.QuorateError):
         return self.error is None or self.error is EtcdError.TOO_MANY_REQUESTS or self.error.value[0] in _OUTAGE_CODES
 
 
-@stored_as("NotExecuted")
 class NotExecuted(EtcdClientError, errors.Refused):
     """The request was not executed and never will be."""
 
 
-@stored_as("Unavailable")
 class Unavailable(NotExecuted, errors.Unavailable):
     """The request was not executed because of an outage. It can be retried."""
 
 
-@stored_as("EtcdClientClosed")
 class EtcdClientClosed(NotExecuted, errors.ClientClosed):
     """The client was closed before the request was sent."""
 
@@ -59,7 +54,6 @@ class EtcdClientClosed(NotExecuted, errors.ClientClosed):
         return False
 
 
-@stored_as("Rejected")
 class Rejected(NotExecuted):
     """The server or a proxy rejected the request with a status code that a retry cannot change."""
 
@@ -68,7 +62,6 @@ class Rejected(NotExecuted):
         return False
 
 
-@stored_as("OutcomeUnknown")
 class OutcomeUnknown(EtcdClientError, errors.OutcomeUnknown):
     """The request may have been executed, or may still be executed later.
 

@@ -11,7 +11,6 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar, cast
 
 import msgspec
 
-from quorate._stored_names import stored_as
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking
 from quorate.client.etcd.errors import EtcdClientError
 from quorate.client.jobs.function_job import (
@@ -35,7 +34,6 @@ R = TypeVar("R")
 JOB_ID: Final = re.compile(r"\d{3}-\d{15}-[0-9a-f]{8}-\d+", re.ASCII)
 
 
-@stored_as("JobStatus", module="quorate.client.jobs.handle")
 class JobStatus(enum.StrEnum):
     """The state of a function job."""
 
@@ -58,22 +56,18 @@ class JobStatus(enum.StrEnum):
 _PENDING: Final = (JobStatus.WAITING, JobStatus.DELAYED, JobStatus.RUNNING)
 
 
-@stored_as("JobFailed")
 class JobFailed(QuorateError):
     """The job is a dead letter. The message has its last error, and a note has the worker's traceback."""
 
 
-@stored_as("JobCancelled")
 class JobCancelled(QuorateError):
     """The job was cancelled, discarded or purged."""
 
 
-@stored_as("JobPending")
 class JobPending(QuorateError, TimeoutError):
     """The cluster confirmed that the job had not finished when the timeout expired. It still runs later."""
 
 
-@stored_as("ResultNotKept")
 class ResultNotKept(QuorateError):
     """The cluster has no result for the job: its function has no `keep_result`, or the result has expired."""
 

@@ -42,7 +42,6 @@ from queue import Empty
 from types import TracebackType
 from typing import Any, Final, ParamSpec, Self, TypeVar, overload
 
-from quorate._stored_names import stored_as
 from quorate.client.concurrency.handoff import AcquisitionHandoff
 from quorate.client.concurrency.shutdown_signals import ShutdownWatch
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, wrapping
@@ -77,12 +76,10 @@ ENCODE_BATCH_SIZE: Final = 100
 """`put_many` lets other tasks, such as lease renewals, run after it has encoded this many jobs."""
 
 
-@stored_as("QueueEmpty")
 class QueueEmpty(Refused, TimeoutError, Empty):
     """The cluster confirmed that no job was waiting when the timeout expired."""
 
 
-@stored_as("PartiallyEnqueued")
 class PartiallyEnqueued(OutcomeUnknown):
     """`put_many` failed after it had added some of its jobs.
 

@@ -16,7 +16,7 @@ from typing import (
 
 import msgspec
 
-from quorate._stored_names import error_name, stored_as
+from quorate._stored_names import error_name
 from quorate.errors import (
     CallFailed,
     Conflict,
@@ -78,7 +78,6 @@ class ProblemBody(msgspec.Struct):
     """The number with which a request can supersede this replayed error, or 0."""
 
 
-@stored_as("TaskNotFound")
 class TaskNotFound(QuorateError):
     """The cluster has no task with the requested id."""
 

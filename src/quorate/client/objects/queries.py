@@ -9,7 +9,6 @@ from urllib.parse import quote, urlencode
 
 import msgspec
 
-from quorate._stored_names import stored_as
 from quorate.errors import InvalidCommand
 
 T = TypeVar("T")
@@ -18,7 +17,6 @@ MAX_QUERY_CHARS: Final = 10_000
 """Leaves room for a cursor and the headers, within the 16 KiB that a node accepts."""
 
 
-@stored_as("Page", module="quorate.client.objects.queries")
 @dataclass(frozen=True)
 class Page(Generic[T]):
     """The objects that `Objects.page` returns. Iteration, `len` and `if` work as for its list of objects."""

@@ -23,7 +23,6 @@ from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import Any, Final, Self
 
-from quorate._stored_names import stored_as
 from quorate.client.concurrency.handoff import AcquisitionHandoff, Release, current_statement, tracked_exit
 from quorate.client.concurrency.portal import ABSENT, Absent
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, blocking_iterator, passthrough
@@ -44,7 +43,6 @@ LOG: Final = get_logger("quorate.client.services")
 RETRY_DELAY_S: Final = 0.2
 
 
-@stored_as("Instance", module="quorate.client.recipes.discovery")
 @dataclass(frozen=True, slots=True)
 class Instance:
     """One instance of an application's service, as registered for service discovery: its ID, address and details.

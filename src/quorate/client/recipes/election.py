@@ -21,7 +21,6 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator
 from dataclasses import dataclass
 
-from quorate._stored_names import stored_as
 from quorate.client.concurrency.sync_wrapper import blocking, blocking_iterator
 from quorate.client.recipes.lock_base import AsyncBaseLock, BaseLock
 from quorate.client.recipes.wait_queue import range_oldest_first, recipe_prefix
@@ -32,7 +31,6 @@ from quorate.errors import LeadershipLost
 from quorate.net.wire.etcd.etcd_pb2 import KeyValue
 
 
-@stored_as("Leader", module="quorate.client.recipes.election")
 @dataclass(frozen=True, slots=True)
 class Leader:
     """The client that leads an application's election, identified by its fencing token and published value."""

@@ -28,7 +28,6 @@ from functools import partial
 from math import ceil, inf
 from typing import Final
 
-from quorate._stored_names import stored_as
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking
 from quorate.client.kv.expiry import ExpiryLeases, expiry_leases
 from quorate.client.recipes.wait_queue import recipe_prefix
@@ -44,7 +43,6 @@ CACHE_TTL_S: Final = 2.0
 """How long a client rejects hits from its cached state. It is limited because the key may have been deleted."""
 
 
-@stored_as("RateLimitResult", module="quorate.client.recipes.rate_limiter")
 @dataclass(frozen=True, slots=True)
 class RateLimitResult:
     """The result of a hit on a rate limiter. It is truthy if the hit was accepted.

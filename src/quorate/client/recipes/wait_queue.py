@@ -20,7 +20,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from quorate._stored_names import stored_as
 from quorate.client.etcd.client import EtcdClient
 from quorate.client.etcd.errors import EtcdClientClosed, EtcdClientError
 from quorate.client.shared.exactly_once import SessionEnded
@@ -76,7 +75,6 @@ def recipe_prefix(kind: str, name: str) -> bytes:
     return recipe_key(kind, name) + b"/"
 
 
-@stored_as("Contender", module="quorate.client.recipes.wait_queue")
 @dataclass(frozen=True, slots=True)
 class Contender:
     """A client that holds or waits for a lock, permit or leadership.

@@ -16,7 +16,6 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Final
 
-from quorate._stored_names import stored_as
 from quorate.client.etcd.client import EtcdClient
 from quorate.client.etcd.errors import NotExecuted, OutcomeUnknown
 from quorate.errors import QuorateError
@@ -35,7 +34,6 @@ _FENCED: Final = b""
 """The value of a slot that was written only to make the outstanding copies of a transaction fail."""
 
 
-@stored_as("SessionEnded")
 class SessionEnded(QuorateError):
     """The session has ended, so the keys that are attached to its lease are gone or will be deleted shortly.
 

@@ -7,7 +7,6 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, overload
 
-from quorate._stored_names import stored_as
 from quorate.net.wire.etcd.etcd_pb2 import KeyValue
 
 if TYPE_CHECKING:
@@ -117,7 +116,6 @@ class _PartialReads:
     __slots__ = ("_dropped",)
 
 
-@stored_as("Entry", module="quorate.client.shared.values")
 @dataclass(frozen=True, slots=True)
 class Entry(_PartialReads):
     """A key with its value and metadata, as of one revision of the store.
@@ -216,7 +214,6 @@ def stored_revision(entry: Entry) -> int:
     return entry.revision
 
 
-@stored_as("Change", module="quorate.client.shared.values")
 @dataclass(frozen=True, slots=True)
 class Change:
     """A write or deletion of one key, as reported by a watch.

@@ -29,7 +29,6 @@ from contextlib import contextmanager
 from typing import Final, NamedTuple, Protocol, TypeAlias, TypeVar, TypeVarTuple
 from zlib import crc32
 
-from quorate._stored_names import stored_as
 from quorate.client.twophase.participant import Branch, Participant
 from quorate.errors import OutcomeUnknown, Refused
 
@@ -155,7 +154,6 @@ class Outcome(enum.StrEnum):
     UNKNOWN = "unknown"
 
 
-@stored_as("TransactionAborted")
 class TransactionAborted(Refused):
     """The transaction changed no participant and never will, so it is safe to run it again."""
 

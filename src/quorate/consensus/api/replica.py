@@ -24,7 +24,6 @@ from typing import Any, Protocol, TypeAlias
 
 import msgspec
 
-from quorate._stored_names import stored_as
 from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.membership import Configuration
 from quorate.consensus.api.records import Entry, Record, RecoveredState
@@ -273,7 +272,6 @@ class ReadIndexConfirmed(msgspec.Struct, frozen=True, gc=False):
     index: int
 
 
-@stored_as("Role", module="quorate.consensus.api.replica")
 class Role(enum.Enum):
     """The role of a node in its consensus group, in terms that are common to Raft, Multi-Paxos and ZAB.
 
@@ -299,7 +297,6 @@ class Rejection(enum.Enum):
     TRANSFERRING = "a leadership transfer is in progress"
 
 
-@stored_as("Leadership", module="quorate.consensus.api.replica")
 class Leadership(msgspec.Struct, frozen=True):
     """This node's view of its role, the current leader and the current term.
 

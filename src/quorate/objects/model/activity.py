@@ -10,7 +10,6 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar, cast, overload
 
-from quorate._stored_names import stored_as
 from quorate.common.duration import Duration, to_seconds
 from quorate.common.retry_policy import DEFAULT_ATTEMPTS, DEFAULT_BACKOFF, Backoff, RetryPolicy
 from quorate.objects.model.base import (
@@ -30,7 +29,6 @@ MAX_CONCURRENCY: Final = 256
 MAX_KEEP_RESULT_S: Final = 366 * 86_400
 
 
-@stored_as("ActivityInfo", module="quorate.objects.model.activity")
 @dataclass(frozen=True, slots=True)
 class ActivityInfo:
     """Describes the attempt that an activity is running. `quorate.current_activity` returns it."""

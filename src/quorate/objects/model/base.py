@@ -15,7 +15,6 @@ from itertools import count
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
-from quorate._stored_names import stored_as
 from quorate.common.duration import to_milliseconds
 from quorate.objects.protocol.messages import TaskSpec
 
@@ -87,12 +86,10 @@ def to_url_name(name: str) -> str:
     return re.sub(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", "_", name).lower()
 
 
-@stored_as("RevisionNotAssigned")
 class RevisionNotAssigned(BaseException):
     """Abandons a method or transaction that reads a `PendingRevision`.  Callers never see this exception."""
 
 
-@stored_as("UnsupportedOperation")
 class UnsupportedOperation(TypeError):
     """Raised when user code does something that Quorate does not support, such as passing an unsuitable callback.
 
@@ -100,7 +97,6 @@ class UnsupportedOperation(TypeError):
     """
 
 
-@stored_as("InvalidSchedule")
 class InvalidSchedule(ValueError):
     """Raised for an invalid due time, cron expression or time zone. Callers see the message."""
 

@@ -14,7 +14,6 @@ from urllib.parse import quote
 
 import msgspec
 
-from quorate._stored_names import stored_as
 from quorate.common.cron import CronSchedule
 from quorate.common.duration import Duration, to_seconds
 from quorate.errors import InvalidCommand
@@ -217,7 +216,6 @@ def _may_return_hidden_values(source: Any) -> bool:
     return cached_remote_function(source, source.__name__).return_type is Any  # A declared result has none.
 
 
-@stored_as("TaskBuilder")
 class TaskBuilder:
     """Schedules or cancels a durable task: a later method call, transaction, activity or HTTP POST.
 
@@ -445,7 +443,6 @@ def _check_schedule(name: str, cron: str, timezone: str | None) -> None:
         )
 
 
-@stored_as("TaskHandle")
 class TaskHandle:
     """A task that was just scheduled, to which callbacks can be added. The methods of `TaskBuilder` return it."""
 

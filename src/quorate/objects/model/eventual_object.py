@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, ClassVar, cast
 
 import msgspec
 
-from quorate._stored_names import stored_as
 from quorate.crdt.datatypes import Declaration, is_same_view, local_store
 from quorate.crdt.entry_store import EntryStore
 from quorate.objects.model.base import CALLER, NO_DEFAULT, ObjectBase, UnsupportedOperation, public_base
@@ -78,7 +77,6 @@ class EventualType(ObjectType["EventualObject"]):
         return msgspec.json.encode({name: view.to_plain() for name, view in vars(instance).items()})
 
 
-@stored_as("EventualObject")
 class EventualObject(ObjectBase):
     """Base class for objects that accept writes on every replica, even during a network partition.
 

@@ -9,7 +9,6 @@ from datetime import datetime
 from types import FunctionType, MethodType
 from typing import Any, Final, cast, dataclass_transform
 
-from quorate._stored_names import stored_as
 from quorate.common.duration import Duration
 from quorate.objects.model.base import (
     CALLER,
@@ -36,7 +35,6 @@ _CHANGING_OPERATORS: Final = frozenset(
 _NO_UNIQUE_INDEXES: Final = "an index cannot be unique; to make a value unique, use it as the key of an object"
 
 
-@stored_as("Object")
 @dataclass_transform(kw_only_default=True, eq_default=False)
 class Object(KeyedBase):
     """Base class for objects whose methods run on the leader and whose resulting state is replicated.

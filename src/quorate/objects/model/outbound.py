@@ -13,8 +13,6 @@ from dataclasses import dataclass
 from typing import Final, NoReturn
 from urllib.parse import urlsplit
 
-from quorate._stored_names import stored_as
-
 MAX_HEADER_BYTES: Final = 16 << 10
 """The maximum total size of a request's headers, and of a secret."""
 HEADER_VALUE: Final = re.compile(r"[\t\x20-\x7e]*")
@@ -26,7 +24,6 @@ _URL: Final = re.compile(r"https?://([\w.-]+|\[[0-9A-Fa-f:.]+\])(:[0-9]{1,5})?([
 _RESERVED_HEADERS: Final = frozenset({"connection", "content-length", "host", "transfer-encoding"})
 
 
-@stored_as("Secret", module="quorate.objects.model.outbound")
 @dataclass(frozen=True, slots=True)
 class Secret:
     """A header value for `TaskBuilder.post` that the leader reads from a file each time that it sends the request.

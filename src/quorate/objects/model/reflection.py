@@ -25,7 +25,6 @@ from uuid import UUID
 
 import msgspec
 
-from quorate._stored_names import stored_as
 from quorate.crdt.datatypes import is_crdt
 from quorate.objects.model.base import (
     NO_DEFAULT,
@@ -98,7 +97,6 @@ _VALUE_KINDS: Final[tuple[tuple[Any, ValueKind], ...]] = (
 _OBJECT_TYPE_ATTR: Final = "_quorate_kind"
 
 
-@stored_as("SchemaMismatchError")
 class SchemaMismatchError(Exception):
     """Raised when a stored state cannot be decoded by the current version of its class."""
 
@@ -108,7 +106,6 @@ class SchemaMismatchError(Exception):
         """The part that callers may see. The detail can contain exception text and stored values."""
 
 
-@stored_as("NewerSchema")
 class NewerSchema(BaseException):
     """Abandons work that meets data of a later schema, or that could only write data of a retired one."""
 
@@ -626,7 +623,6 @@ class ObjectType(Generic[O]):
         return self._instantiate(key, 0, msgspec.structs.asdict(fields))
 
 
-@stored_as("TooLarge")
 class TooLarge(Exception):
     """Raised when an object's encoded state exceeds `MAX_STATE_BYTES`. Clients see this class name in responses."""
 

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Protocol, 
 
 import msgspec
 
-from quorate._stored_names import stored_as
 from quorate.common.duration import Duration
 from quorate.errors import ObjectExists, ObjectNotFound
 from quorate.objects.model.base import (
@@ -83,7 +82,6 @@ def transaction(
     return function
 
 
-@stored_as("Transaction")
 class Transaction(Restorable):
     """Gives a transaction function access to objects, and records its changes for an atomic commit.
 

@@ -8,8 +8,6 @@ from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
 
-from quorate._stored_names import stored_as
-
 TaskState: TypeAlias = Literal["pending", "failed"]
 """Whether a task is still to be completed, or has failed permanently."""
 TaskFilter: TypeAlias = Literal["pending", "failing", "overdue", "failed"]
@@ -23,7 +21,6 @@ TASK_GONE: Final = "TaskGone"
 """Replaces `TASK_NOT_FOUND` if an earlier attempt of the same request may have removed the task."""
 
 
-@stored_as("TaskInfo", module="quorate.objects.protocol.task_info")
 class TaskInfo(msgspec.Struct, frozen=True):
     """A scheduled call, transaction, activity or HTTP request that is pending or has failed permanently."""
 
@@ -67,7 +64,6 @@ class TaskInfo(msgspec.Struct, frozen=True):
     """The time at which the current attempt started, if `is_running`."""
 
 
-@stored_as("TaskFailure", module="quorate.objects.protocol.task_info")
 class TaskFailure(msgspec.Struct, frozen=True):
     """Tells an `on_error` callback why a task has failed permanently."""
 
