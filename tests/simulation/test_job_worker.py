@@ -17,13 +17,13 @@ import pytest
 import quorate
 from quorate.client.async_client import AsyncClient
 from quorate.client.etcd.errors import OutcomeUnknown
-from quorate.client.jobs.function_job import PREFETCHED, FunctionRecord, decode_record, public_function_id
-from quorate.client.jobs.job import job_id_of
+from quorate.client.jobs.function_job import PREFETCHED
 from quorate.client.shared.exactly_once import ExactlyOnceCommitter
 from quorate.client.worker.backlog import Backlog
 from quorate.client.worker.worker import JobWorker, WorkerSettings
 from quorate.net.wire.etcd.errors import EtcdError
 from quorate.net.wire.etcd.etcd_pb2 import KeyValue, PutRequest, RequestOp
+from quorate.net.wire.job_records import FunctionRecord, decode_record, job_id_of, public_function_id
 from quorate.objects.model.loader import UserCode
 from quorate.objects.protocol.pipe import WorkerPipe
 from quorate.objects.supervision.supervisor import WorkerOptions

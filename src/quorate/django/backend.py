@@ -31,11 +31,11 @@ from django.tasks.signals import task_enqueued, task_finished, task_started
 from django.utils import timezone
 from django.utils.json import normalize_json
 
-from quorate.client.jobs.function_job import decode_record
 from quorate.client.jobs.handle import JobStatus
 from quorate.client.jobs.submission import MAX_PRIORITY
 from quorate.client.sync_client import Client
 from quorate.errors import ObjectError
+from quorate.net.wire.job_records import decode_record
 from quorate.objects.model.activity import activity, current_activity
 from quorate.objects.model.base import SCHEDULES_ATTR, is_activity
 from quorate.objects.model.job_calls import job_options

@@ -24,7 +24,7 @@ from typing import Any
 
 import msgspec
 
-from quorate.client.jobs.function_job import FunctionPolicy, decode_record
+from quorate.client.jobs.function_job import FunctionPolicy
 from quorate.client.jobs.handle import JobFailed
 from quorate.client.shared.config import make_settings
 from quorate.client.shared.context import ClientContext
@@ -34,6 +34,7 @@ from quorate.client.worker.worker import JobWorker, WorkerSettings
 from quorate.common.runtime.log_config import LogConfig
 from quorate.errors import NotAcquired
 from quorate.net.wire.etcd.etcd_pb2 import RangeRequest
+from quorate.net.wire.job_records import decode_record
 from quorate.objects.model.activity import MAX_TIMEOUT_S
 from quorate.objects.model.job_calls import job_options
 from quorate.objects.model.loader import UserCode, job_definitions

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 import quorate
-from quorate.client.jobs.job import JobRecord
+from quorate.net.wire.job_records import JobRecord
 from quorate.objects.model.deferred_calls import encode_call
 from quorate.objects.model.errors import problem_from_exception
 from quorate.objects.model.reflection import object_type_of

@@ -9,7 +9,7 @@ from tests.mutation.mutant import Change, Check, Mutant
 _CAS_LOOP: Final = "quorate.client.shared.cas_loop"
 _PREFIX_CACHE: Final = "quorate.client.shared.prefix_cache"
 _LOCK_BASE: Final = "quorate.client.recipes.lock_base"
-_JOB: Final = "quorate.client.jobs.job"
+_JOB_RECORDS: Final = "quorate.net.wire.job_records"
 _JOB_TRANSITIONS: Final = "quorate.client.jobs.transitions"
 _JOB_UPKEEP: Final = "quorate.client.jobs.upkeep"
 _RATE_LIMITER: Final = "quorate.client.recipes.rate_limiter"
@@ -173,7 +173,7 @@ MUTANTS: Final = (
     _recipe(
         "two_workers_take_same_job",
         "A job has one worker: a worker takes a job that another has already taken",
-        Change(_JOB, "compare=[compare_unchanged(job)],", "compare=[],"),
+        Change(_JOB_RECORDS, "compare=[compare_unchanged(job)],\n", "compare=[],\n"),
         check="mutual exclusion",
     ),
     _recipe(

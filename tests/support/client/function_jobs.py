@@ -7,10 +7,9 @@ from decimal import Decimal
 from pydantic import SecretStr
 
 import quorate
-from quorate.client.jobs.function_job import decode_record
-from quorate.client.jobs.job import delete_job_op, job_id_of, move_job_op
 from quorate.client.kv.expiry import expiry_leases
 from quorate.net.wire.etcd.etcd_pb2 import KeyValue, RequestOp
+from quorate.net.wire.job_records import decode_record, delete_job_op, job_id_of, move_job_op
 from quorate.net.wire.queue_stats import read_directory
 
 

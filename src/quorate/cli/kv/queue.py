@@ -29,10 +29,10 @@ from quorate.cli.kv.ls import format_age
 from quorate.cli.kv.output import to_json
 from quorate.client.async_client import AsyncClient
 from quorate.client.jobs.administration import ChangeCounts, JobInfo, JobState, run_reads
-from quorate.client.jobs.function_job import FunctionRecord
 from quorate.client.recipes.wait_queue import recipe_prefix
 from quorate.common.docs_links import docs_help
 from quorate.errors import OutcomeUnknown, QuorateError
+from quorate.net.wire.job_records import FunctionRecord
 from quorate.net.wire.queue_stats import QueueStats, queue_name, read_queue_roots, read_queue_stats
 
 R = TypeVar("R")

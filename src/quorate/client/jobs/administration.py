@@ -12,26 +12,8 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar
 from quorate._stored_names import stored_as
 from quorate.client.etcd.client import EtcdClient
 from quorate.client.etcd.errors import STORAGE_ERRORS, EtcdClientError
-from quorate.client.jobs.function_job import (
-    CANCELLATION_TTL_S,
-    CANCELLED,
-    FunctionPolicy,
-    FunctionRecord,
-    decode_record,
-    encode_record,
-    public_function_id,
-    stored_function_id,
-)
-from quorate.client.jobs.job import (
-    JobRecord,
-    QueuePolicy,
-    compare_unchanged,
-    delete_job_op,
-    job_id_of,
-    move_job_op,
-    public_id,
-    without_growth,
-)
+from quorate.client.jobs.function_job import FunctionPolicy, stored_function_id
+from quorate.client.jobs.job import QueuePolicy
 from quorate.client.jobs.upkeep import limit_to_txn_size
 from quorate.client.kv.expiry import expiry_leases
 from quorate.client.shared.context import ClientContext
@@ -46,6 +28,18 @@ from quorate.net.wire.etcd.etcd_pb2 import (
     RangeResponse,
     RequestOp,
     TxnRequest,
+)
+from quorate.net.wire.job_records import (
+    CANCELLATION_TTL_S,
+    JobRecord,
+    compare_unchanged,
+    decode_record,
+    discard_op,
+    is_function_job,
+    job_id_of,
+    public_function_id,
+    public_id,
+    retry_op,
 )
 from quorate.net.wire.queue_stats import Reads, read_directory
 
@@ -193,7 +187,7 @@ class AsyncQueueAdmin:
             Refused: The queue was not changed for another reason.
             OutcomeUnknown: No response arrived in time, so the job may have been requeued.
         """
-        await self._update_dead_letter(letter, self._retry_op(letter._item))
+        await self._update_dead_letter(letter, retry_op(self._policy.root, letter._item, self._policy.now_ms()))
 
     async def discard(self, letter: DeadLetter) -> None:
         """Delete a dead letter. The handle of a function job then raises `JobCancelled`.
@@ -206,7 +200,8 @@ class AsyncQueueAdmin:
             Refused: The queue was not changed for another reason.
             OutcomeUnknown: No response arrived in time, so the job may have been deleted.
         """
-        await self._update_dead_letter(letter, self._discard_op(letter._item, await self._marker_lease([letter._item])))
+        lease = await self._marker_lease([letter._item])
+        await self._update_dead_letter(letter, discard_op(self._policy.root, letter._item, lease))
 
     async def _update_dead_letter(self, letter: DeadLetter, operation: RequestOp) -> None:
         commit = await self._context.commit([operation], [compare_unchanged(letter._item)])
@@ -216,7 +211,7 @@ class AsyncQueueAdmin:
     # --- reading -----------------------------------------------------------------------------
 
     def _is_function(self, job: KeyValue) -> bool:
-        return job.key.startswith(self._function_policy.root)
+        return is_function_job(self._policy.root, job)
 
     def _describe(self, job: KeyValue) -> JobInfo:
         record = decode_record(job.value) if self._is_function(job) else JobRecord.decode(job.value)
@@ -268,42 +263,29 @@ class AsyncQueueAdmin:
 
     # --- changing ----------------------------------------------------------------------------
 
-    def _retry_op(self, job: KeyValue) -> RequestOp:
-        policy, now_ms = self._function_policy if self._is_function(job) else self._policy, self._policy.now_ms()
-        if policy is self._policy:
-            value = without_growth(job, JobRecord(JobRecord.decode(job.value).value, ready_ms=now_ms))
-        else:
-            old = decode_record(job.value)
-            new = FunctionRecord(
-                old.function, old.arguments, now_ms, 0, 0, secret=old.secret, unchecked=old.unchecked, trace=old.trace
-            )
-            value = encode_record(new) if old.function else job.value
-        return move_job_op(job, policy.waiting_key(job_id_of(job)), value)
-
     async def _marker_lease(self, jobs: Sequence[KeyValue]) -> int:
         count = sum(map(self._is_function, jobs))
         return count and await expiry_leases(self._context, CANCELLATION_TTL_S).get_lease(count)
-
-    def _discard_op(self, job: KeyValue, lease: int) -> RequestOp:
-        """Return an operation that deletes an unchanged job. With a lease, a function job leaves a marker."""
-        if not self._is_function(job):
-            return RequestOp(request_txn=TxnRequest(compare=[compare_unchanged(job)], success=[delete_job_op(job)]))
-        operation = self._function_policy.finish_op(job, CANCELLED, lease)
-        if not lease:
-            del operation.request_txn.success[-1]
-        return operation
 
     async def _change(self, jobs: Sequence[KeyValue], counts: ChangeCounts, *, retry: bool) -> None:
         """Retry or discard those of `jobs` that are unchanged, in one write. It needs no session, and so no space."""
         etcd, is_unmarked = self._context.etcd, False
         try:
             lease = 0 if retry else await self._marker_lease(jobs)
-            changes = [self._retry_op(job) if retry else self._discard_op(job, lease) for job in jobs]
+            changes = [
+                retry_op(self._policy.root, job, self._policy.now_ms())
+                if retry
+                else discard_op(self._policy.root, job, lease)
+                for job in jobs
+            ]
             result = await etcd.txn(TxnRequest(success=changes))
         except EtcdClientError as error:
             if retry or error.error not in STORAGE_ERRORS:
                 raise
-            result, is_unmarked = await etcd.txn(TxnRequest(success=[self._discard_op(job, 0) for job in jobs])), True
+            result, is_unmarked = (
+                await etcd.txn(TxnRequest(success=[discard_op(self._policy.root, job, 0) for job in jobs])),
+                True,
+            )
         changed = [job for job, each in zip(jobs, result.responses, strict=True) if each.response_txn.succeeded]
         counts.changed += len(changed)
         counts.unmarked += is_unmarked * sum(map(self._is_function, changed))

@@ -1,4 +1,4 @@
-"""The storage format of function jobs, and the operations that change their state.
+"""The keys of function jobs, and the operations that change their state.
 
 Function jobs have the states of plain jobs (see `quorate.client.jobs.job`) below a prefix of their own, because earlier
 clients would drop the members of their records. With F for `quorate/queues/NAME/functions`, there are these keys:
@@ -21,73 +21,24 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final
 
-import msgspec
 from msgspec.structs import replace
 
-from quorate.client.jobs.job import (
-    WORKER_LOST,
-    QueuePolicy,
-    compare_unchanged,
-    delete_job_op,
-    job_id_of,
-    move_job_op,
-    public_id,
-)
+from quorate.client.jobs.job import WORKER_LOST, QueuePolicy
 from quorate.client.shared.values import encode_key
 from quorate.common.retry_policy import DEFAULT_BACKOFF, RetryPolicy
 from quorate.common.runtime.random_source import RandomSource
-from quorate.net.wire.etcd.etcd_pb2 import DeleteRangeRequest, KeyValue, PutRequest, RequestOp, TxnRequest
+from quorate.net.wire.etcd.etcd_pb2 import DeleteRangeRequest, KeyValue, PutRequest, RequestOp
+from quorate.net.wire.job_records import (
+    FunctionRecord,
+    decode_record,
+    encode_record,
+    finish_function_op,
+    job_id_of,
+    move_job_op,
+)
 
 PREFETCHED: Final = b"-prefetched"
-CANCELLED: Final = b'{"cancelled":true}'
-CANCELLATION_TTL_S: Final = 86_400
-"""How long the cluster remembers that a job was cancelled, discarded or purged."""
 _NO_LIMIT: Final = RetryPolicy(None, DEFAULT_BACKOFF)
-
-
-class FunctionRecord(msgspec.Struct, omit_defaults=True, gc=False):
-    """The stored value of a function job's key, as JSON. The counts are always present, so they fit a full quota."""
-
-    function: str
-    arguments: msgspec.Raw
-    ready_ms: int
-    """The Unix time from which a worker could take the job."""
-    attempts: int
-    """The number of failed attempts."""
-    losses: int
-    """How often a worker died while it held the job."""
-    isolated: bool = False
-    """Whether the latest attempt crashed, so that the next one needs a process of its own."""
-    secret: bool = False
-    """Whether listings must omit the arguments."""
-    unchecked: bool = False
-    """Whether the producer did not have the function, and so could not check the arguments."""
-    trace: dict[str, str] | None = None
-    """The W3C trace headers of the producer's span."""
-    error: str = ""
-    error_class: str = ""
-    """The module and name of the exception's class, if the function has raised one."""
-    traceback: str = ""
-    failed_ms: int = 0
-    unreadable_ms: int = 0
-    """When a worker first found that the arguments do not match its code."""
-
-
-encode_record: Final = msgspec.json.Encoder().encode
-_decode: Final = msgspec.json.Decoder(FunctionRecord).decode
-
-
-def decode_record(data: bytes) -> FunctionRecord:
-    """Decode a stored value. Data in any other format names no function, so no worker takes it."""
-    try:
-        return _decode(data)
-    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
-        return FunctionRecord("", msgspec.Raw(b"{}"), 0, 0, 0, error="the stored value is not a function job")
-
-
-def public_function_id(job_id: bytes) -> str:
-    """Return the form of a function job's ID that users see. It has no slash, so it fits into a URL or a file name."""
-    return public_id(job_id).replace("/", "-", 1)
 
 
 def stored_function_id(job_id: str) -> bytes:
@@ -153,9 +104,4 @@ class FunctionPolicy(QueuePolicy):
 
     def finish_op(self, job: KeyValue, outcome: bytes, lease: int) -> RequestOp:
         """Return an operation that replaces an unchanged job, in any state, with its outcome, which is its last put."""
-        job_id = job_id_of(job)
-        changes = [delete_job_op(job)]
-        if job.key.startswith(self.root + b"later/"):
-            changes.append(self._delete_index_op(job_id))
-        changes.append(RequestOp(request_put=PutRequest(key=self.outcome_prefix + job_id, value=outcome, lease=lease)))
-        return RequestOp(request_txn=TxnRequest(compare=[compare_unchanged(job)], success=changes))
+        return finish_function_op(self.root, job, outcome, lease)

@@ -13,14 +13,7 @@ import msgspec
 
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking
 from quorate.client.etcd.errors import EtcdClientError
-from quorate.client.jobs.function_job import (
-    CANCELLATION_TTL_S,
-    CANCELLED,
-    FunctionPolicy,
-    decode_record,
-    stored_function_id,
-)
-from quorate.client.jobs.job import compare_unchanged
+from quorate.client.jobs.function_job import FunctionPolicy, stored_function_id
 from quorate.client.kv.expiry import expiry_leases
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.values import prefix_range_end
@@ -29,6 +22,7 @@ from quorate.client.shared.watch_recovery import wait_for_deletions
 from quorate.common.duration import Duration, to_seconds
 from quorate.errors import QuorateError
 from quorate.net.wire.etcd.etcd_pb2 import Compare, KeyValue, RangeRequest, RequestOp, TxnRequest
+from quorate.net.wire.job_records import CANCELLATION_TTL_S, CANCELLED, compare_unchanged, decode_record
 
 R = TypeVar("R")
 JOB_ID: Final = re.compile(r"\d{3}-\d{15}-[0-9a-f]{8}-\d+", re.ASCII)

@@ -1,4 +1,4 @@
-"""The jobs of a queue: their storage format, and the handles through which workers complete them.
+"""The jobs of a queue: their keys, and the handles through which workers complete them.
 
 A job is a single key from when it is added until it is done. Each state change moves the key in one transaction:
 
@@ -11,20 +11,20 @@ quorate/queues/NAME/dedup/DEDUP_ID               not a job: holds a job's RANK/I
 ```
 
 RANK sorts by priority and ID by insertion order. Neither ever changes, so a job that returns to the queue regains its
-original position. The value is JSON. If it contains pydantic models with unset fields, the ID ends with `~` and a
-compressed bitmap of these. The ID is the only place for it that earlier clients preserve and keep out of `job.value`.
+original position. The value is JSON (see `quorate.net.wire.job_records`). If it contains pydantic models with unset
+fields, the ID ends with `~` and a compressed bitmap of these. The ID is the only place for it that earlier clients
+preserve and keep out of `job.value`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import binascii
-import json
 import zlib
-from base64 import b64decode, b64encode, urlsafe_b64decode, urlsafe_b64encode
+from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from traceback import format_exception
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
@@ -38,14 +38,22 @@ from quorate.client.etcd.errors import STORAGE_ERRORS, EtcdClientError
 from quorate.client.recipes.wait_queue import REJECTED_RETRY_DELAY_S, recipe_prefix
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.session import Session
-from quorate.client.shared.values import decode_key, from_json_value, to_json_value
+from quorate.client.shared.values import from_json_value, to_json_value
 from quorate.common.duration import Duration, to_seconds
 from quorate.common.retry_policy import RetryPolicy
 from quorate.common.runtime.random_source import RandomSource
 from quorate.common.text import get_logger
 from quorate.errors import ClientClosed, LockLost, QuorateError
-from quorate.net.wire.etcd.etcd_pb2 import Compare, DeleteRangeRequest, KeyValue, PutRequest, RequestOp, TxnRequest
-from quorate.net.wire.queue_stats import due_ms
+from quorate.net.wire.etcd.etcd_pb2 import KeyValue, RequestOp, TxnRequest
+from quorate.net.wire.job_records import (
+    JobRecord,
+    compare_unchanged,
+    delete_job_op,
+    job_id_of,
+    move_job_op,
+    public_id,
+    without_growth,
+)
 
 T = TypeVar("T")
 LOG: Final = get_logger("quorate.client.queue")
@@ -56,60 +64,10 @@ MAX_TRACEBACK_BYTES: Final = 3000
 MAX_NAME_LENGTH: Final = 1000
 MAX_JOB_BYTES: Final = 256 << 10
 """The limit for the record of a new job, without its time."""
-MAX_ID_LENGTH: Final = 100
-"""Users see only this much of an ID, so that it fits their database columns. Its first 31 characters are unique."""
-MAX_COUNT_BYTES: Final = 16
-"""How much a record can grow by its attempt count."""
 WATCH_DELAY_S: Final = 0.1
 """A job's key is watched only after this delay, so short jobs need no watch. This is safe because a deleted job is not
 delivered to another worker.
 """
-
-
-@dataclass(frozen=True, slots=True)
-class JobRecord:
-    """The stored value of a job's key: the payload, the attempt count and the last error."""
-
-    value: Any
-    attempts: int = 0
-    """How many times the job has been taken."""
-    error: str = ""
-    """Why the last attempt failed."""
-    ready_ms: int = 0
-    """The Unix time from which a worker could take the job. Earlier clients drop this member and the following ones."""
-    failed_ms: int = 0
-    """When the job became a dead letter."""
-    traceback: str = ""
-
-    def encode(self, default: Callable[[object], Any] = to_json_value) -> bytes:
-        """Encode the record as JSON. Raises `TypeError` if the payload is neither bytes nor JSON-serializable."""
-        is_bytes = isinstance(self.value, bytes | bytearray | memoryview)
-        record: dict[str, Any] = {"base64": b64encode(self.value).decode()} if is_bytes else {"value": self.value}
-        for name in "attempts", "error", "ready_ms", "failed_ms", "traceback":
-            if member := getattr(self, name):
-                record[name] = member
-        # A lone surrogate has no UTF-8 encoding.  Its backslash escape is valid JSON and decodes to the same text.
-        text = json.dumps(record, ensure_ascii=False, separators=(",", ":"), default=default)
-        return text.encode(errors="backslashreplace")
-
-    def with_next_attempt(self) -> JobRecord:
-        return replace(self, attempts=self.attempts + 1)
-
-    def moved_to(self, key: bytes) -> JobRecord:
-        """Return the record with the time of a delayed job's key. It gains no time, which would make it larger."""
-        return replace(self, ready_ms=self.ready_ms and (due_ms(key) or self.ready_ms))
-
-    @classmethod
-    def decode(cls, data: bytes) -> JobRecord:
-        """Decode a stored value. Data in any other format is treated as a payload of raw bytes."""
-        try:
-            record = json.loads(data)
-            value = b64decode(record["base64"]) if "base64" in record else record["value"]
-            attempts, error = int(record.get("attempts", 0)), str(record.get("error", ""))
-            times_ms = int(record.get("ready_ms", 0)), int(record.get("failed_ms", 0))
-            return cls(value, attempts, error, *times_ms, str(record.get("traceback", "")))
-        except ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError:
-            return cls(data)
 
 
 def encode_job(value: Any, ready_ms: int) -> tuple[bytes, bytes]:
@@ -166,49 +124,11 @@ def _format_traceback(error: BaseException) -> str:
     return text.encode(errors="backslashreplace")[-MAX_TRACEBACK_BYTES:].decode(errors="ignore")
 
 
-def job_id_of(job: KeyValue) -> bytes:
-    """Return the job's ID, which is the `RANK/ID` suffix of its key."""
-    return b"/".join(job.key.rsplit(b"/", 2)[1:])
-
-
-def public_id(job_id: bytes) -> str:
-    """Return the form of a job's ID that users see."""
-    return decode_key(job_id[:MAX_ID_LENGTH])
-
-
-def without_growth(job: KeyValue, record: JobRecord) -> bytes:
-    """Encode a job's changed record, or keep its stored value if the result is larger by more than an attempt count.
-
-    Only a value that another tool wrote grows that much, by its conversion to a record. A full quota may refuse that.
-    """
-    data = record.encode()
-    return data if len(data) <= len(job.value) + MAX_COUNT_BYTES else job.value
-
-
 def requeue_op(job: KeyValue, key: bytes) -> RequestOp:
     """Return an operation that moves a job to `key`, and does not count its latest attempt."""
     record = JobRecord.decode(job.value)
     record = replace(record.moved_to(key), attempts=max(record.attempts - 1, 0))
     return move_job_op(job, key, without_growth(job, record))
-
-
-def move_job_op(job: KeyValue, key: bytes, value: bytes, on_failure: list[RequestOp] | None = None) -> RequestOp:
-    """Return an operation that moves a job to `key` if it is unchanged, and otherwise executes `on_failure`."""
-    operation = TxnRequest(
-        compare=[compare_unchanged(job)],
-        success=[delete_job_op(job), RequestOp(request_put=PutRequest(key=key, value=value))],
-        failure=on_failure or [],
-    )
-    return RequestOp(request_txn=operation)
-
-
-def compare_unchanged(job: KeyValue) -> Compare:
-    """Return a condition that holds if the job's key has not been modified or moved since it was read."""
-    return Compare(key=job.key, target=Compare.MOD, result=Compare.EQUAL, mod_revision=job.mod_revision)
-
-
-def delete_job_op(job: KeyValue) -> RequestOp:
-    return RequestOp(request_delete_range=DeleteRangeRequest(key=job.key))
 
 
 class QueuePolicy:

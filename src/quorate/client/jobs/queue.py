@@ -49,7 +49,7 @@ from quorate.client.etcd.errors import EtcdClientError
 from quorate.client.jobs.administration import AsyncQueueAdmin
 from quorate.client.jobs.function_job import FunctionPolicy
 from quorate.client.jobs.handle import JOB_ID, AsyncJobHandle, JobHandle
-from quorate.client.jobs.job import AsyncJob, Job, QueuePolicy, encode_job, public_id
+from quorate.client.jobs.job import AsyncJob, Job, QueuePolicy, encode_job
 from quorate.client.jobs.submission import DEDUP_WINDOW_S, AsyncSubmitter, DedupId, Submitter, dedup_key, rank_of
 from quorate.client.jobs.transitions import (
     JobConsumer,
@@ -67,6 +67,7 @@ from quorate.common.duration import Duration, to_seconds
 from quorate.common.retry_policy import RetryPolicy
 from quorate.common.text import get_logger
 from quorate.errors import OutcomeUnknown, QuorateError, Refused
+from quorate.net.wire.job_records import public_id
 from quorate.net.wire.queue_stats import due_ms
 
 P = ParamSpec("P")

@@ -11,7 +11,7 @@ from uuid import UUID
 import msgspec
 
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, wrapping
-from quorate.client.jobs.function_job import FunctionPolicy, FunctionRecord, encode_record, public_function_id
+from quorate.client.jobs.function_job import FunctionPolicy
 from quorate.client.jobs.handle import AsyncJobHandle, JobHandle
 from quorate.client.jobs.job import MAX_JOB_BYTES
 from quorate.client.jobs.transitions import JobProducer, NewJob
@@ -20,6 +20,7 @@ from quorate.client.objects.tracing import with_trace_headers
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.values import encode_key
 from quorate.common.duration import Duration, to_seconds
+from quorate.net.wire.job_records import FunctionRecord, encode_record, public_function_id
 
 P = ParamSpec("P")
 R = TypeVar("R")

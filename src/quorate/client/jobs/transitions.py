@@ -18,18 +18,7 @@ from math import inf
 from typing import Final, NamedTuple, TypeAlias
 
 from quorate.client.etcd.errors import STORAGE_ERRORS, EtcdClientError, NotExecuted
-from quorate.client.jobs.job import (
-    MAX_JOB_BYTES,
-    AsyncJob,
-    JobRecord,
-    QueuePolicy,
-    compare_unchanged,
-    delete_job_op,
-    job_id_of,
-    move_job_op,
-    requeue_op,
-    without_growth,
-)
+from quorate.client.jobs.job import MAX_JOB_BYTES, AsyncJob, QueuePolicy, requeue_op
 from quorate.client.jobs.upkeep import MAX_TXN_BYTES, TAKE_BATCH_SIZE, JobUpkeep, limit_to_txn_size
 from quorate.client.kv.expiry import ExpiryLeases, commit_expiring, expiry_leases
 from quorate.client.shared.batcher import Batcher
@@ -46,6 +35,14 @@ from quorate.net.wire.etcd.etcd_pb2 import (
     RangeRequest,
     RequestOp,
     TxnRequest,
+)
+from quorate.net.wire.job_records import (
+    JobRecord,
+    compare_unchanged,
+    delete_job_op,
+    job_id_of,
+    move_job_op,
+    without_growth,
 )
 
 LOG: Final = get_logger("quorate.client.queue")

@@ -15,7 +15,7 @@ from math import inf
 from typing import Final
 
 from quorate.client.etcd.errors import STORAGE_ERRORS, EtcdClientError
-from quorate.client.jobs.job import QueuePolicy, job_id_of
+from quorate.client.jobs.job import QueuePolicy
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.session import SESSIONS_PREFIX
 from quorate.client.shared.values import prefix_range_end
@@ -28,6 +28,7 @@ from quorate.net.wire.etcd.etcd_pb2 import (
     TxnRequest,
     WatchCreateRequest,
 )
+from quorate.net.wire.job_records import job_id_of
 from quorate.net.wire.queue_stats import count_by_session, due_end, due_ms, read_directory
 
 MAX_TXN_BYTES: Final = 1 << 20

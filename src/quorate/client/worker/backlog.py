@@ -18,13 +18,14 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Final
 
-from quorate.client.jobs.function_job import FunctionPolicy, decode_record
+from quorate.client.jobs.function_job import FunctionPolicy
 from quorate.client.jobs.upkeep import MAX_TXN_BYTES, JobUpkeep
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.values import prefix_range_end
 from quorate.client.worker.slots import Gate, SharedGate, Slots, TakenJob
 from quorate.common.text import get_logger
 from quorate.net.wire.etcd.etcd_pb2 import KeyValue, RangeRequest, RangeResponse, RequestOp
+from quorate.net.wire.job_records import decode_record
 
 LOG: Final = get_logger("quorate.worker")
 MAX_PAGE: Final = 100

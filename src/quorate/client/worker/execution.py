@@ -11,8 +11,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from quorate.client.jobs.function_job import FunctionRecord, public_function_id
-from quorate.client.jobs.job import WORKER_LOST, delete_job_op
+from quorate.client.jobs.job import WORKER_LOST
 from quorate.client.kv.expiry import expiry_leases
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.session import Session
@@ -20,6 +19,7 @@ from quorate.client.worker.moves import Move, MoveWriter
 from quorate.client.worker.slots import SLOW_S, Slots, TakenJob
 from quorate.common.text import get_logger
 from quorate.net.wire.etcd.etcd_pb2 import KeyValue
+from quorate.net.wire.job_records import FunctionRecord, delete_job_op, public_function_id
 from quorate.objects.protocol.messages import NOT_STARTED, ActivityResult, Catalogue, RunActivity, TraceContext
 from quorate.objects.protocol.schema_parts import NO_SCHEMA
 from quorate.objects.supervision.activity_pool import ActivityPool

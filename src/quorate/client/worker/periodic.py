@@ -6,12 +6,13 @@ from typing import Final
 
 import msgspec
 
-from quorate.client.jobs.function_job import FunctionPolicy, FunctionRecord
+from quorate.client.jobs.function_job import FunctionPolicy
 from quorate.client.jobs.submission import AsyncSubmitter
 from quorate.client.recipes.cron import AsyncCron
 from quorate.client.shared.context import ClientContext
 from quorate.common.cron import CronSchedule
 from quorate.common.retry_policy import Backoff
+from quorate.net.wire.job_records import FunctionRecord
 from quorate.objects.protocol.messages import JobSchedule
 
 DEDUP_WINDOW_S: Final = 3600

@@ -11,7 +11,8 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final, TypeAlias
 
-from quorate.client.jobs.function_job import FunctionPolicy, FunctionRecord
+from quorate.client.jobs.function_job import FunctionPolicy
+from quorate.net.wire.job_records import FunctionRecord
 from quorate.objects.protocol.messages import ActivityOptions
 
 PREFETCH_US: Final = 50_000

@@ -17,7 +17,8 @@ import pytest
 
 import quorate
 from quorate import JobStatus
-from quorate.client.jobs.function_job import public_function_id, stored_function_id
+from quorate.client.jobs.function_job import stored_function_id
+from quorate.net.wire.job_records import public_function_id
 from tests.support.cli.runner import invoke_cli
 from tests.support.client.function_jobs import ManualWorker, add_tax, log_in, send_receipt
 from tests.support.client.recipe_helpers import in_threads

@@ -13,8 +13,9 @@ from itertools import groupby
 from types import MappingProxyType
 from typing import Any, Final
 
-from quorate.client.jobs.function_job import CANCELLED, PREFETCHED, FunctionRecord, decode_record
+from quorate.client.jobs.function_job import PREFETCHED
 from quorate.client.worker.moves import RESULT_WAIT_S
+from quorate.net.wire.job_records import CANCELLED, FunctionRecord, decode_record
 from quorate.objects.model.job_calls import job_options
 from quorate.services.etcd.store.store import EtcdStore
 from quorate.simulation.harness.workload import Workload

@@ -10,10 +10,11 @@ from typing import Any
 import pytest
 from google.protobuf.message import Message
 
-from quorate.client.jobs.job import JobRecord, QueuePolicy
+from quorate.client.jobs.job import QueuePolicy
 from quorate.common.retry_policy import Backoff, RetryPolicy
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError
+from quorate.net.wire.job_records import JobRecord
 from quorate.services.common.quota import SMALL_WRITE_BYTES, StorageQuota
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.pipeline.quota_policy import MAX_IN_FLIGHT_BYTES, QuotaPolicy
