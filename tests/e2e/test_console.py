@@ -593,6 +593,8 @@ def test_operator_retries_and_cancels_tasks(make_cluster: MakeCluster, browser: 
     failed.first.locator("summary").click()
     failed.first.get_by_text("Scheduled by").wait_for()
     assert_usable_on_phone(page)
+    stale = {"id": failed.first.get_attribute("data-key"), "state": "pending"}
+    assert "no longer pending" in page.request.post(f"http://{listen.admin}/tasks/cancel", data=stale).text()
     assert invoke("1/fix").ok
     failed.filter(has_text="/invoice/1/").get_by_role("button", name="Retry").click()
     page.get_by_role("button", name="Retry task").click()
@@ -661,13 +663,21 @@ def test_tasks_are_listed_page_by_page(make_cluster: MakeCluster, browser: Brows
     page.goto(f"http://{node.config.listen.admin}/#/tasks")
     # The route stays in place, because Playwright would remove one with `times=1` while the next click is under way.
     failures: list[str] = []
-    page.route("**/tasks?*", lambda route: route.abort(failures.pop()) if failures else route.continue_())
+
+    def fail_next_page(route: Route) -> None:
+        if failures and f"state={failures[0]}&after=" in route.request.url:
+            failures.clear()
+            route.abort("connectionreset")
+        else:
+            route.continue_()
+
+    page.route("**/tasks?*", fail_next_page)
     # Locating by role is slow in such long tables.
     for state in ("failed", "pending"):
         card = page.locator(f".card[data-key={state}]")
         rows, more = card.locator("tbody tr"), card.locator("> button")
         expect(rows).to_have_count(100)
-        failures.append("connectionreset")
+        failures.append(state)
         more.click()
         card.locator("[role=alert]").wait_for()
         for shown in (200, count):
@@ -773,6 +783,8 @@ def test_observer_cannot_view_values_or_make_changes(up: UpCommand, browser: Bro
     assert page.evaluate(status, ["/delete", {"service": "etcd", "path": "config/secret"}]) == 403
     assert page.evaluate(status, ["/put", {"service": "etcd", "path": "config/new", "value": ""}]) == 403
     assert page.evaluate(status, ["/unlock", {"service": "etcd", "path": "config/secret", "token": 1}]) == 403
+    for route in ("/dead-letters/retry", "/dead-letters/discard"):
+        assert page.evaluate(status, [route, {"service": "etcd", "path": "config/secret", "revision": "1"}]) == 403
     assert page.evaluate(status, ["/members", {"change": "remove", "node": 2}]) == 403
     assert client.get("config/secret") is not None
     with client.election("primary", value="hidden"):

@@ -46,11 +46,12 @@ class Draft(quorate.EventualObject):
     def write(self, text: str) -> None:
         self.words.add(text)
 """
-PATHS = ("", "key", "/key", "note/", "note/key", "draft/", "draft/key")
+PATHS = ("", "key", "/key", "note/", "note/key", "draft/", "draft/key", "quorate/queues/jobs/")
 SEARCHES = ("", "e", "SECRET", "note?text=SECRET-object")
 SHOWN_TO_OPERATORS = {
     "/-/data etcd item": {"etcd", "history"},
     "/-/data etcd locks": {"owner", "candidate", "leased"},
+    "/-/data etcd dead-letters": {"letter", "failure"},
     "/-/data zookeeper item": {"znode"},
     "/-/data zookeeper locks": {"contender"},
     "/-/data consul item": {"consul"},
@@ -68,6 +69,7 @@ def store_markers(config: NodeConfig, stack: ExitStack) -> None:
     for value in ("SECRET-history", "SECRET-etcd"):
         client.put("key", value)
     client.queue("jobs").put("SECRET-job")
+    client.put("quorate/queues/jobs/dead/099/1", '{"value": "SECRET-letter", "error": "SECRET-failure"}')
     stack.enter_context(client.lock("printer"))
     stack.enter_context(client.election("primary", value="SECRET-candidate"))
     http = stack.enter_context(httpx.Client(timeout=READY_TIMEOUT_S, trust_env=False))

@@ -123,6 +123,9 @@ class MessageDispatcher:
             if group.replica_set is None or not group.replica_set.is_current(
                 peer, envelope.sender_replica, self._node_id, envelope.recipient_replica
             ):
+                # A core node forwards an operator's transfer even if it has no replica of the shard.
+                if type(message) is TransferRequest and not is_data_node and self._admission.is_member(peer):
+                    self.dispatch_node_message(peer, incarnation, group, message)
                 return
             incarnation, message = replica_identity(incarnation, envelope.sender_replica), envelope.message
         if is_data_node and not data_node_policy.may_send(

@@ -612,6 +612,8 @@ class AdminStage:
             ("GET", "/diagnostics"): diagnostics.respond,
             ("POST", "/put"): console.put,
             ("POST", "/delete"): console.delete,
+            ("POST", "/dead-letters/retry"): partial(console.change_dead_letter, "retry"),
+            ("POST", "/dead-letters/discard"): partial(console.change_dead_letter, "discard"),
             ("POST", "/unlock"): console.unlock,
         }
         return AdminRouter(

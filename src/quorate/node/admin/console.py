@@ -7,7 +7,8 @@
     GET  /-/stream     server-sent status events (see `status_stream`)
     GET  /-/data       ?service=etcd&view=entries&path=... (see `services.common.browse`)
     POST /put          {"service": "etcd", "path": ..., "value": ..., "revision": "812"}
-    POST /delete       {"service": "etcd", "path": ...}
+    POST /delete       {"service": "etcd", "path": ..., "revision": "812"}
+    POST /dead-letters/retry, /dead-letters/discard   the same fields as /delete
     POST /unlock       {"service": "etcd", "path": ..., "token": 812}
 
 The static files, login and logout are public (see `node.security.browser_sessions`). Everything else requires
@@ -22,7 +23,7 @@ import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from http import HTTPStatus
 from types import MappingProxyType
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, Literal, TypeAlias
 
 import msgspec
 from msgspec.structs import replace
@@ -66,6 +67,7 @@ from quorate.services.common.browse import (
     KeyDetails,
     KeyEditor,
     QueryBrowser,
+    QueueBrowser,
     as_bytes,
     find_edit_obstacle,
     hide_values,
@@ -73,6 +75,7 @@ from quorate.services.common.browse import (
 from quorate.services.web import WEB_DIR, load_page
 
 Body = dict[str, Any] | None
+_Revision: TypeAlias = Annotated[str, msgspec.Meta(pattern=r"\A[0-9]{1,19}\Z")]
 
 CACHE_TTL_MS: Final = 1_000
 """A view is computed at most once in this time, however many browsers request it."""
@@ -89,6 +92,7 @@ VIEWS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
         "query": ("search", "after"),
         "item": ("path",),
         "locks": (),
+        "dead-letters": ("path", "after"),
         "sessions": (),
         "services": (),
         "agents": ("search",),
@@ -111,15 +115,16 @@ class _PutRequest(msgspec.Struct, forbid_unknown_fields=True):
     path: Annotated[str, msgspec.Meta(pattern=r"\A[\x00-\xff]+\Z")]
     value: str
     """Ordinary text, which is stored as UTF-8."""
-    revision: Annotated[str, msgspec.Meta(pattern=r"\A[0-9]{1,19}\Z")] | None = None
+    revision: _Revision | None = None
     """The `KeyDetails.revision` that the operator saw. Without it, the key must not exist."""
 
 
-class _DeleteRequest(msgspec.Struct, forbid_unknown_fields=True):
-    """The body of the web console's `POST /delete`: the data browser item to delete."""
+class _ItemRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """The body of a request that deletes an item or changes a dead letter, with the revision that the operator saw."""
 
     service: str
     path: str
+    revision: _Revision
 
 
 class _UnlockRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -290,6 +295,8 @@ class Console:
                 result = _read_item(browser, as_bytes(path))
             case "locks":
                 result = browser.wait_queues()
+            case "dead-letters" if isinstance(browser, QueueBrowser):
+                result = browser.dead_letters(as_bytes(path), as_bytes(after))
             case "sessions":
                 result = browser.sessions()
             case "services" if isinstance(browser, CatalogBrowser):
@@ -328,9 +335,16 @@ class Console:
         return await self._change(_put(self._browser(request.service), request))
 
     async def delete(self, body: Body) -> Response:
-        """Handle `POST /delete`: delete one item of a service. Requires an operator."""
-        request = parse_body(body, _DeleteRequest)
-        return await self._change(self._browser(request.service).delete(as_bytes(request.path)))
+        """Handle `POST /delete`: delete one item of a service, unless it has changed. Requires an operator."""
+        request = parse_body(body, _ItemRequest)
+        return await self._change(_delete(self._browser(request.service), request))
+
+    async def change_dead_letter(self, action: Literal["retry", "discard"], body: Body) -> Response:
+        """Handle `POST /dead-letters/ACTION` for a dead letter that has not changed. Requires an operator."""
+        request = parse_body(body, _ItemRequest)
+        if not isinstance(browser := self._browser(request.service), QueueBrowser):
+            raise BadRequestError(f"service {request.service!r} has no queues")
+        return await self._change(browser.change_dead_letter(action, as_bytes(request.path), int(request.revision)))
 
     async def unlock(self, body: Body) -> Response:
         """Handle `POST /unlock`: release one lock holder, identified by its key and fencing token.
@@ -356,6 +370,17 @@ class Console:
 async def _read_item(browser: DataBrowser, path: bytes) -> KeyDetails | None:
     item = await browser.item(path)
     return None if item is None else replace(item, edit_obstacle=find_edit_obstacle(item))
+
+
+async def _delete(browser: DataBrowser, request: _ItemRequest) -> str | None:
+    path = as_bytes(request.path)
+    try:
+        item = await browser.item(path)
+    except DataUnavailable as error:
+        return str(error)
+    if item is None or item.revision != request.revision:
+        return KEY_CHANGED
+    return await browser.delete(path, int(request.revision))
 
 
 async def _put(browser: DataBrowser, request: _PutRequest) -> str | None:

@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack, aclosing, closing
 from http import HTTPStatus
 from typing import Final, NamedTuple
@@ -93,6 +93,8 @@ class _TransferRequest(msgspec.Struct, forbid_unknown_fields=True):
     dry_run: bool = False
     forward: bool = False
     """If another node is the leader, forward the request to it, and wait for the outcome."""
+    leader: int | None = None
+    """If set, the request fails unless this node is still the leader."""
 
 
 class MembershipUnavailableError(Exception):
@@ -329,9 +331,16 @@ class AdminOperations:
             for group in self._group_manager.sorted_groups()
             if request.service in (None, group.service_name, group.name)
         ]
+        if not groups and request.forward and request.node is not None:
+            for hosted in self._routers.values():
+                for shard, group_id in hosted.shard_map().groups.items():
+                    if request.service == f"{hosted.service_name}/{shard}":
+                        return await self._transfer_remote_shard(request, request.node, group_id, hosted.voters(shard))
         if not groups:
             available = ", ".join(group.name for group in self._group_manager.sorted_groups()) or "none yet"
             return _rejection_response(f"this node has no service {request.service!r}; available services: {available}")
+        if request.leader is not None and any(group.leadership.leader != request.leader for group in groups):
+            return _rejection_response(f"node {request.leader} is no longer the leader of {request.service}")
         if request.node is not None:
             groups = [group for group in groups if group.has_replica_on(request.node)]
             if request.node in self._members.data_nodes:
@@ -407,6 +416,42 @@ class AdminOperations:
             await asyncio.sleep(0.02)
         done = problem is None and not is_dry_run
         return _change_response(verdict, done, self._members.version, [*verdict.lines], problem, HTTPStatus.OK)
+
+    async def _transfer_remote_shard(
+        self, request: _TransferRequest, target: int, group_id: int, voters: Collection[int]
+    ) -> Response:
+        """Forward the transfer of a shard that has no replica here. Only the members' reports tell its leader."""
+
+        async def find_leader() -> int | None:
+            reports = await self._service_operations.collect_reports()
+            claims = [
+                (led.term, node)
+                for node, report in reports.items()
+                if report is not None
+                for led in report.led_shards
+                if led.group == group_id
+            ]
+            return max(claims)[1] if claims else None
+
+        if self._config.is_data_node:
+            return _rejection_response(f"this data node holds no replica of {request.service}: use a core node")
+        if target not in voters:
+            return _rejection_response(f"node {target} holds no replica of {request.service}")
+        if (leader := await find_leader()) is None:
+            return _rejection_response(f"{request.service} has no leader")
+        if request.leader not in (None, leader):
+            return _rejection_response(f"node {request.leader} is no longer the leader of {request.service}")
+        if request.dry_run:
+            return json_response(ChangeResponse())
+        if leader != target and not self._leader_transfer.request(group_id, leader, TransferRequest(target)):
+            return _rejection_response(f"node {leader} is not connected")
+        deadline_s = asyncio.get_running_loop().time() + CHANGE_WAIT_TIMEOUT_S
+        while await find_leader() != target:
+            if asyncio.get_running_loop().time() >= deadline_s:
+                problem = f"node {target} has not become the leader of {request.service}; see the log of node {leader}"
+                return _rejection_response(problem, HTTPStatus.SERVICE_UNAVAILABLE)
+            await asyncio.sleep(0.1)
+        return json_response(ChangeResponse(done=True, changed=True, version=self._members.version))
 
     # --- outbound requests -------------------------------------------------------------------
 

@@ -22,7 +22,7 @@ from quorate.net.wire.admin import ChangeResponse
 from quorate.node.admin.server import Body, Handler, Route
 from quorate.node.sharding.hosted_router import HostedRouter
 from quorate.objects.protocol.messages import Problem
-from quorate.objects.protocol.task_info import TaskPage
+from quorate.objects.protocol.task_info import TaskPage, TaskState
 
 TIMEOUT_S: Final = 5.0
 _NO_OBJECTS: Final = Problem("invalid", "BadRequest", "this node does not serve objects, so it has no tasks")
@@ -35,12 +35,14 @@ class TaskOperator(Protocol):
     async def list_tasks(self, parameters: Mapping[str, str], timeout_s: float) -> TaskPage | Problem: ...
 
     async def change_task(
-        self, action: Literal["retry", "cancel"], task_id: str, timeout_s: float
+        self, action: Literal["retry", "cancel"], task_id: str, timeout_s: float, state: TaskState | None
     ) -> Problem | None: ...
 
 
 class _TaskRequest(msgspec.Struct, forbid_unknown_fields=True):
     id: str
+    state: TaskState | None = None
+    """If set, the request fails unless the task is still in this state."""
 
 
 class TaskRoutes:
@@ -70,8 +72,10 @@ class TaskRoutes:
         return json_response({"problem": result.message}, status)
 
     async def _change(self, action: Literal["retry", "cancel"], body: Body) -> Response:
-        task_id, router = parse_body(body, _TaskRequest).id, self._router()
-        problem = _NO_OBJECTS if router is None else await router.change_task(action, task_id, TIMEOUT_S)
+        request, router = parse_body(body, _TaskRequest), self._router()
+        problem = (
+            _NO_OBJECTS if router is None else await router.change_task(action, request.id, TIMEOUT_S, request.state)
+        )
         if problem is None:
             return json_response(ChangeResponse(done=True, changed=True))
         status = HTTPStatus.SERVICE_UNAVAILABLE if problem.code == "unknown" else HTTPStatus.OK

@@ -26,6 +26,7 @@ MAX_PAST_VALUE_BYTES: Final = 4 << 10
 """The value of a past version is truncated to this size."""
 MAX_WAIT_QUEUES: Final = 500
 MAX_CLAIMS_PER_QUEUE: Final = 50
+DEAD_LETTERS_PER_PAGE: Final = 20
 MAX_SESSIONS: Final = 200
 MAX_KEYS_PER_SESSION: Final = 20
 """Maximum number of keys that are listed for one session."""
@@ -36,7 +37,8 @@ MAX_SERVICES_PER_AGENT: Final = 10
 MAX_CHECKS_PER_AGENT: Final = 5
 
 HOLDER_CHANGED: Final = "this client no longer holds it, so nothing was released"
-KEY_CHANGED: Final = "the key was changed or deleted after it was shown, so this value was not saved"
+KEY_CHANGED: Final = "the key was changed or deleted after it was shown, so nothing was changed"
+LETTER_CHANGED: Final = "this dead letter was already retried or discarded, so nothing was changed"
 KEY_EXISTS: Final = "the key already exists, so this value was not saved"
 
 _CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f]")
@@ -87,7 +89,7 @@ class KeyDetails(msgspec.Struct):
     history: list[PastVersion] = []
     """The versions of the key, newest first, including the current one."""
     revision: Public[str] = ""
-    """The `revision` argument of `KeyEditor.update`, or empty. It is text because JavaScript rounds 64-bit numbers."""
+    """The `revision` argument of `delete` and `update`. It is text because JavaScript rounds 64-bit numbers."""
     edit_obstacle: Literal["truncated", "binary"] | None = None
     """The reason why the value cannot be edited as text. The console sets it with `find_edit_obstacle`."""
 
@@ -118,6 +120,31 @@ class WaitQueueView(msgspec.Struct):
     """Total number of claims, including those that are not listed."""
     counts: Public[dict[str, int]] = {}
     """For a queue, the number of items in each state: waiting, later, taken and dead."""
+
+
+class DeadLetterView(msgspec.Struct):
+    """A job that is no longer delivered, as the console shows it. All its text is encoded like a value."""
+
+    path: Public[str]
+    revision: Public[str]
+    id: Public[str]
+    function: str
+    """Empty for a plain job."""
+    attempts: int
+    failed_ms: int
+    error: str
+    traceback: str
+    size_bytes: int
+    value: str | None
+    """The payload or the arguments, truncated if they are long. `None` if they contain secrets."""
+
+
+class DeadLetterPage(msgspec.Struct):
+    """One page of a queue's dead letters."""
+
+    entries: list[DeadLetterView]
+    next: Public[str] = ""
+    """The `start` argument for the next page, or empty if this is the last page."""
 
 
 class SessionView(msgspec.Struct):
@@ -242,8 +269,8 @@ class DataBrowser(Protocol):
 
     async def sessions(self) -> SessionOverview: ...
 
-    async def delete(self, path: bytes) -> str | None:
-        """Delete one key.
+    async def delete(self, path: bytes, revision: int) -> str | None:
+        """Delete one key if it still has this `KeyDetails.revision`.
 
         Returns:
             None on success, otherwise the reason.
@@ -278,6 +305,19 @@ class CatalogBrowser(Protocol):
 
     async def agents(self, search: str) -> AgentOverview:
         """Return the agents whose name or address contains `search`, ignoring letter case."""
+        ...
+
+
+@runtime_checkable
+class QueueBrowser(Protocol):
+    """The additional interface of a `DataBrowser` whose service stores job queues."""
+
+    async def dead_letters(self, queue_path: bytes, start: bytes) -> DeadLetterPage:
+        """Return one page of the dead letters of the queue with this `WaitQueueView.path`, beginning at `start`."""
+        ...
+
+    async def change_dead_letter(self, action: Literal["retry", "discard"], path: bytes, revision: int) -> str | None:
+        """Retry or discard a dead letter if it still has this revision. Return None, or the reason for a failure."""
         ...
 
 

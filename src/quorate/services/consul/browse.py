@@ -137,11 +137,11 @@ class ConsulBrowser:
         value = as_text(entry.value[:MAX_VALUE_BYTES])
         return KeyDetails(as_text(path), len(entry.value), value, metadata, revision=str(row[0]))
 
-    async def delete(self, path: bytes) -> str | None:
+    async def delete(self, path: bytes, revision: int) -> str | None:
         await self._pace()
         if self._store.get(ENTRIES + path) is None:
-            return "the key does not exist"
-        return await self._submit(DeleteKey(path.decode()))
+            return KEY_CHANGED
+        return await self._submit(DeleteKey(path.decode(), revision), KEY_CHANGED)
 
     async def create(self, path: bytes, value: bytes) -> str | None:
         try:

@@ -8,24 +8,30 @@ has one key, its claim, of the form NAME/LEASE. The claims of an election have v
 from __future__ import annotations
 
 import asyncio
+import json
 import re
 from collections import Counter
 from collections.abc import Callable, Mapping
 from itertools import islice, takewhile
 from types import MappingProxyType
-from typing import Final
+from typing import Final, Literal
 from urllib.parse import unquote_to_bytes
 
+from quorate.common.runtime.random_source import RandomSource
 from quorate.common.runtime.scheduler import Priority, Scheduler
 from quorate.common.runtime.steps import STEP_ITEMS
 from quorate.net.grpc.status import Code
+from quorate.net.http1.messages import BadRequestError
+from quorate.net.wire import job_records
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError
-from quorate.net.wire.queue_stats import Reads, read_queue_roots, read_queue_stats
+from quorate.net.wire.queue_stats import FUNCTIONS, Reads, read_queue_roots, read_queue_stats
 from quorate.services.common.browse import (
+    DEAD_LETTERS_PER_PAGE,
     HOLDER_CHANGED,
     KEY_CHANGED,
     KEY_EXISTS,
+    LETTER_CHANGED,
     MAX_CLAIMS_PER_QUEUE,
     MAX_KEYS_PER_SESSION,
     MAX_PAST_VALUE_BYTES,
@@ -35,6 +41,8 @@ from quorate.services.common.browse import (
     PAGE_SIZE,
     ChangeInDoubt,
     ClaimView,
+    DeadLetterPage,
+    DeadLetterView,
     KeyDetails,
     ListingEntry,
     ListingPage,
@@ -78,6 +86,8 @@ _CLAIM_KEY: Final = re.compile(rb"(.*)/([0-9a-f]{1,16})", re.DOTALL)
 """Matches NAME/LEASE, where LEASE is a lease ID in hexadecimal."""
 _EXPIRING_JOB_KEY: Final = re.compile(rb"quorate/queues/[^/]+/(functions/)?(dedup|outcome)/")
 """Matches deduplication IDs and results. Their leases belong to no session, and so have no claims."""
+_QUEUE_ROOT: Final = re.compile(rb"quorate/queues/[^/]+/")
+_DEAD_LETTER_KEY: Final = re.compile(rb"(quorate/queues/[^/]+/)(functions/)?dead/")
 _SEMAPHORE_LIMIT: Final = re.compile(rb"limit-(\d{1,18})\.")
 """Matches the start of the name of a semaphore's claim."""
 
@@ -104,7 +114,7 @@ class _ConsoleProposal(Proposal):
 class EtcdBrowser:
     """Lets the web console list, search and change etcd keys, and inspect locks, queues and leases.
 
-    Implements `DataBrowser` and `KeyEditor`. Reads use the local store and may be stale.
+    Implements `DataBrowser`, `KeyEditor` and `QueueBrowser`. Reads use the local store and may be stale.
     """
 
     def __init__(
@@ -115,7 +125,9 @@ class EtcdBrowser:
         propose: Callable[[bytes, Proposal], None],
         scheduler: Scheduler,
         wall_ms: Callable[[], int],
+        random: RandomSource,
     ) -> None:
+        self._random = random
         self._wall_ms = wall_ms
         self._scheduler = scheduler
         self._store = store
@@ -201,20 +213,21 @@ class EtcdBrowser:
             version.mod_revision, self._revision_times.time_ms_of(version.mod_revision), len(version.value), value
         )
 
-    async def delete(self, path: bytes) -> str | None:
-        outcome = await self._replicate(commands.DELETE_RANGE + pb.DeleteRangeRequest(key=path).SerializeToString())
-        return outcome.message if isinstance(outcome, EtcdError) else None
+    async def delete(self, path: bytes, revision: int) -> str | None:
+        delete = pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=path))
+        return await self._apply_if(path, revision, delete, KEY_CHANGED)
 
     async def create(self, path: bytes, value: bytes) -> str | None:
-        return await self._put_if(pb.PutRequest(key=path, value=value), 0, KEY_EXISTS)
+        return await self._apply_if(path, 0, pb.RequestOp(request_put=pb.PutRequest(key=path, value=value)), KEY_EXISTS)
 
     async def update(self, path: bytes, value: bytes, revision: int) -> str | None:
-        return await self._put_if(pb.PutRequest(key=path, value=value, ignore_lease=True), revision, KEY_CHANGED)
+        put = pb.RequestOp(request_put=pb.PutRequest(key=path, value=value, ignore_lease=True))
+        return await self._apply_if(path, revision, put, KEY_CHANGED)
 
-    async def _put_if(self, put: pb.PutRequest, mod_revision: int, conflict: str) -> str | None:
-        """Apply `put` if its key has `mod_revision`, which is 0 for a missing key. Otherwise return `conflict`."""
-        compare = pb.Compare(key=put.key, target=pb.Compare.MOD, result=pb.Compare.EQUAL, mod_revision=mod_revision)
-        request = pb.TxnRequest(compare=[compare], success=[pb.RequestOp(request_put=put)])
+    async def _apply_if(self, key: bytes, mod_revision: int, operation: pb.RequestOp, conflict: str) -> str | None:
+        """Apply `operation` if `key` has `mod_revision`, which is 0 for a missing key. Otherwise return `conflict`."""
+        compare = pb.Compare(key=key, target=pb.Compare.MOD, result=pb.Compare.EQUAL, mod_revision=mod_revision)
+        request = pb.TxnRequest(compare=[compare], success=[operation])
         outcome = await self._replicate(commands.TXN + request.SerializeToString())
         if isinstance(outcome, EtcdError):
             return outcome.message
@@ -301,6 +314,46 @@ class EtcdBrowser:
         ]
         return WaitQueueView(kind, as_text(name), as_text(path), claim_infos, len(holders), len(claims))
 
+    # --- dead letters ------------------------------------------------------------------------
+
+    async def dead_letters(self, queue_path: bytes, start: bytes) -> DeadLetterPage:
+        if not _QUEUE_ROOT.fullmatch(queue_path):
+            raise BadRequestError("path: expected the key prefix of a queue, such as quorate/queues/emails/")
+        page = DeadLetterPage([])
+        for directory in queue_path + b"dead/", queue_path + FUNCTIONS + b"dead/":
+            if start >= (end := prefix_end(directory)):
+                continue
+            for key in self._store.keys(max(directory, start), end, DEAD_LETTERS_PER_PAGE + 1):
+                if len(page.entries) == DEAD_LETTERS_PER_PAGE:
+                    return DeadLetterPage(page.entries, as_text(key))
+                if (job := self._read_job(key)) is not None:
+                    page.entries.append(_describe_dead_letter(queue_path, job))
+                await self._scheduler.turn(Priority.BACKGROUND, self)
+        return page
+
+    def _read_job(self, key: bytes) -> pb.KeyValue | None:
+        version = self._store.get_at(key, self._store.revision)
+        return None if version is None else pb.KeyValue(key=key, value=version.value, mod_revision=version.mod_revision)
+
+    async def change_dead_letter(self, action: Literal["retry", "discard"], path: bytes, revision: int) -> str | None:
+        if (key_match := _DEAD_LETTER_KEY.match(path)) is None:
+            raise BadRequestError("path: expected the key of a dead letter")
+        root, job = key_match[1], self._read_job(path)
+        if job is None or job.mod_revision != revision:
+            return LETTER_CHANGED
+        if action == "retry":
+            operation = job_records.retry_op(root, job, self._wall_ms())
+        else:
+            lease = await self._grant_marker_lease() if job_records.is_function_job(root, job) else 0
+            operation = job_records.discard_op(root, job, lease)
+        return await self._apply_if(path, revision, operation, LETTER_CHANGED)
+
+    async def _grant_marker_lease(self) -> int:
+        """Return a lease for the marker of a discarded function job, or 0 if there is none, as under a full quota."""
+        lease = self._random.randrange(1, 1 << 63)
+        outcome = await self._replicate(commands.grant(lease, job_records.CANCELLATION_TTL_S))
+        return 0 if isinstance(outcome, EtcdError) else lease
+
     # --- leases and watches ------------------------------------------------------------------
 
     async def sessions(self) -> SessionOverview:
@@ -323,6 +376,36 @@ class EtcdBrowser:
             for (key, end), clients in watch_counts.most_common(MAX_SESSIONS)
         ]
         return SessionOverview(sessions, len(leases), watches)
+
+
+def _describe_dead_letter(root: bytes, job: pb.KeyValue) -> DeadLetterView:
+    def encode(text: str) -> bytes:
+        return text.encode(errors="backslashreplace")
+
+    record: job_records.JobRecord | job_records.FunctionRecord
+    value: bytes | None
+    if job_records.is_function_job(root, job):
+        record = job_records.decode_record(job.value)
+        job_id, function = job_records.public_function_id(job_records.job_id_of(job)), record.function
+        value = None if record.secret else bytes(record.arguments)
+    else:
+        record = job_records.JobRecord.decode(job.value)
+        job_id, function = job_records.public_id(job_records.job_id_of(job)), ""
+        value = (
+            record.value if isinstance(record.value, bytes) else encode(json.dumps(record.value, ensure_ascii=False))
+        )
+    return DeadLetterView(
+        path=as_text(job.key),
+        revision=str(job.mod_revision),
+        id=as_text(encode(job_id)),
+        function=as_text(encode(function)),
+        attempts=record.attempts,
+        failed_ms=record.failed_ms,
+        error=as_text(encode(record.error)[:MAX_VALUE_BYTES]),
+        traceback=as_text(encode(record.traceback)[:MAX_VALUE_BYTES]),
+        size_bytes=len(value or b""),
+        value=None if value is None else as_text(value[:MAX_VALUE_BYTES]),
+    )
 
 
 def _has_succeeded(result: Result) -> bool:

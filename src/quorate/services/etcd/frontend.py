@@ -161,7 +161,13 @@ class EtcdFrontend:
         )
         self._revision_times = RevisionTimes(store.revision)
         self._browser = EtcdBrowser(
-            store, self._revision_times, self._watch_manager, self._write_queue.propose, config.scheduler, group.wall_ms
+            store,
+            self._revision_times,
+            self._watch_manager,
+            self._write_queue.propose,
+            config.scheduler,
+            group.wall_ms,
+            group.random,
         )
         self._queue_metrics = QueueMetrics(store, group, config.scheduler)
         self._require_leader = RequireLeaderInterceptor(group, config.lease_margin_ms // 2)

@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
 from functools import partial
 from typing import Final, Protocol
+
+import msgspec
 
 from quorate.common.runtime.scheduler import Priority, Scheduler
 from quorate.common.runtime.steps import STEP_ITEMS
 from quorate.net.http1.messages import BadRequestError
 from quorate.objects.protocol.messages import READ_FIELDS, Catalogue, ObjectName
+from quorate.objects.protocol.repair_messages import DeleteRequest, state_checksum
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import ConsistencyLevel
 from quorate.services.common.browse import (
+    KEY_CHANGED,
     MAX_VALUE_BYTES,
     PAGE_SIZE,
     ChangeInDoubt,
@@ -29,6 +35,7 @@ from quorate.services.objects.execution.result import KeyPage, ObjectReadOptions
 from quorate.services.objects.http.common import RequestError
 from quorate.services.objects.http.eventual import EventualExecutor
 from quorate.services.objects.http.list_query import ListQuery
+from quorate.services.objects.repair.editor import ObjectEditor
 from quorate.services.objects.routing.listing import ALL_SLOTS, KeyLister, ScanFailed
 from quorate.services.objects.routing.messages import ScanKeys, ScannedKeys
 from quorate.services.objects.schemas.registrar import SchemaRegistrar
@@ -60,20 +67,19 @@ class ObjectAccess(Protocol):
 
     async def read(self, target: ObjectName, options: ObjectReadOptions) -> RequestResult: ...
 
-    async def delete(self, target: ObjectName) -> RequestResult: ...
-
 
 class ObjectsBrowser:
     """The `DataBrowser` of the objects service, which presents each class as a directory of objects."""
 
-    def __init__(self, frontend: ObjectAccess, lister: KeyLister, scheduler: Scheduler) -> None:
+    def __init__(self, frontend: ObjectAccess, lister: KeyLister, editor: ObjectEditor, scheduler: Scheduler) -> None:
+        self._editor = editor
         self._lister = lister
         self._scheduler = scheduler
         self._frontend = frontend
 
     async def entries(self, directory: bytes, start: bytes, search: bytes) -> ListingPage:
         if search:
-            return await self._search(search)
+            return await self._search(search, start)
         if not directory:
             type_names = () if self._frontend.catalogue is None else self._frontend.catalogue.type_names
             return ListingPage(
@@ -118,25 +124,33 @@ class ObjectsBrowser:
             raise DataUnavailable(problem.message)
         return page
 
-    async def _search(self, search: bytes) -> ListingPage:
-        """Return the first page of objects, across all classes, whose paths contain `search`."""
+    async def _search(self, search: bytes, after: bytes) -> ListingPage:
+        """Return the page after the path `after` of the objects, across all classes, whose paths contain `search`."""
         matches: list[ListingEntry] = []
-        start: bytes | None = b""
-        while len(matches) < PAGE_SIZE and start is not None:
-            scanned = await self._scan(start, END_OF_KEYS, ALL_SLOTS)
-            paths = [as_text(path) for key in scanned.sizes if search in (path := key.replace(b"\0", b"/", 1))]
-            matches += [ListingEntry(path, path) for path in paths]
-            start = scanned.resume_key
-            await self._scheduler.turn(Priority.BACKGROUND, self)
-        for type_name in self._eventual_classes():
-            after_key: str | None = ""
-            while len(matches) < PAGE_SIZE and after_key is not None:
-                page = await self._list(type_name, after_key, SEARCH_BATCH_SIZE)
-                paths = [as_text(path) for key in page.keys if search in (path := f"{type_name}/{key}".encode())]
-                matches += [ListingEntry(path, path) for path in paths]
-                after_key = page.keys[-1] if page.has_more else None
+        async with aclosing(self._scan_paths(after)) as batches:
+            async for paths in batches:
+                matches += [ListingEntry(as_text(path), as_text(path)) for path in paths if search in path]
+                if len(matches) > PAGE_SIZE:
+                    return ListingPage(matches[:PAGE_SIZE], matches[PAGE_SIZE - 1].path)
                 await self._scheduler.turn(Priority.BACKGROUND, self)
-        return ListingPage(matches[:PAGE_SIZE])
+        return ListingPage(matches)
+
+    async def _scan_paths(self, after: bytes) -> AsyncGenerator[list[bytes]]:
+        """Yield the paths that follow `after` in batches. The eventually consistent classes come last."""
+        last, classes = _parse_path(after), self._eventual_classes()
+        start: bytes | None = after and object_key(last) + b"\0"
+        if last.type_name in classes:
+            start, classes = None, classes[classes.index(last.type_name) :]
+        while start is not None:
+            scanned = await self._scan(start, END_OF_KEYS, ALL_SLOTS)
+            yield [key.replace(b"\0", b"/", 1) for key in sorted(scanned.sizes)]
+            start = scanned.resume_key
+        for type_name in classes:
+            after_key: str | None = last.key if type_name == last.type_name else ""
+            while after_key is not None:
+                page = await self._list(type_name, after_key, SEARCH_BATCH_SIZE)
+                yield [f"{type_name}/{key}".encode() for key in page.keys]
+                after_key = page.keys[-1] if page.has_more else None
 
     async def _scan(self, start: bytes, end: bytes, slots: range) -> ScannedKeys:
         deadline_s = asyncio.get_running_loop().time() + SCAN_TIMEOUT_S
@@ -157,7 +171,9 @@ class ObjectsBrowser:
         if result.problem is None:
             size_bytes = len(result.value)  # The console compares this with the value, to tell whether that was cut.
         value = as_text(result.value[:MAX_VALUE_BYTES]) if result.problem is None else None
-        return KeyDetails(as_text(path), size_bytes, value, {"revision": result.revision})
+        return KeyDetails(
+            as_text(path), size_bytes, value, {"revision": result.revision}, revision=str(result.revision)
+        )
 
     async def _eventual_item(self, path: bytes) -> KeyDetails | None:
         """Return one replica's view of an object. The size is that of its fields as JSON."""
@@ -165,8 +181,12 @@ class ObjectsBrowser:
         result: EventualResult = await await_result(read)
         if result.problem is not None:
             raise DataUnavailable(result.problem.message)
+        if not result.revision:
+            return None
         value = as_text(result.value[:MAX_VALUE_BYTES])
-        return KeyDetails(as_text(path), len(result.value), value, {}) if result.revision else None
+        # Replicas have no common revision, so a checksum of 60 bits stands in for it.
+        revision = str(int(state_checksum(msgspec.json.decode(result.value))[:15], 16))
+        return KeyDetails(as_text(path), len(result.value), value, {}, revision=revision)
 
     async def wait_queues(self) -> list[WaitQueueView]:
         return []
@@ -177,13 +197,19 @@ class ObjectsBrowser:
     async def sessions(self) -> SessionOverview:
         return SessionOverview([], 0, [])
 
-    async def delete(self, path: bytes) -> str | None:
+    async def delete(self, path: bytes, revision: int) -> str | None:
+        """Delete an object. For an eventually consistent one, only the caller's check of `revision` applies."""
         target = _parse_path(path)
-        result: RequestResult | EventualResult
         if target.type_name in self._eventual_classes():
-            result = await await_result(partial(self._frontend.eventual.submit_delete, target, ONE_REPLICA))
-        else:
-            result = await self._frontend.delete(target)
+            return await self._delete_eventual(target)
+        # An object that the code cannot read may be shown without a revision.
+        [result] = (await self._editor.delete(DeleteRequest(target.type_name, target.key, revision or None))).results
+        if result.outcome == "unknown":
+            raise ChangeInDoubt(result.problem)
+        return KEY_CHANGED if result.outcome in ("conflict", "unchanged") else result.problem or None
+
+    async def _delete_eventual(self, target: ObjectName) -> str | None:
+        result: EventualResult = await await_result(partial(self._frontend.eventual.submit_delete, target, ONE_REPLICA))
         if result.problem is not None and result.problem.code == "unknown":
             raise ChangeInDoubt(result.problem.message)
         return None if result.problem is None else result.problem.message

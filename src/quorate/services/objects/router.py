@@ -41,7 +41,7 @@ from quorate.objects.protocol.messages import (
     TraceContext,
     TransactionCall,
 )
-from quorate.objects.protocol.task_info import TaskPage
+from quorate.objects.protocol.task_info import TaskPage, TaskState
 from quorate.objects.protocol.worker_api import Worker
 from quorate.services.api import FrontendConfig, Group
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId, ShardMap
@@ -551,10 +551,12 @@ class ObjectsRouter:
             return Problem("invalid", "BadRequest", message)
         return page
 
-    async def change_task(self, action: Literal["retry", "cancel"], task_id: str, timeout_s: float) -> Problem | None:
-        """Retry or cancel any task for an operator."""
+    async def change_task(
+        self, action: Literal["retry", "cancel"], task_id: str, timeout_s: float, state: TaskState | None = None
+    ) -> Problem | None:
+        """Retry or cancel any task for an operator. With `state`, the task must still be in that state."""
         try:
-            await self.task_manager.change(action, task_id, OPERATOR_ACCESS, timeout_s)
+            await self.task_manager.change(action, task_id, OPERATOR_ACCESS, timeout_s, state=state)
         except TaskRequestError as error:
             return error.problem
         return None
@@ -586,7 +588,7 @@ class ObjectsRouter:
         return await self.schemas.confirm_access()
 
     def data_browser(self) -> ObjectsBrowser:
-        return ObjectsBrowser(self, self.lister, self._context.config.scheduler)
+        return ObjectsBrowser(self, self.lister, self.editor, self._context.config.scheduler)
 
     def is_idle(self) -> bool:
         is_busy = self._forwarder.pending_count() or self.client.pending_count() or self._worker.in_flight_count()

@@ -1,6 +1,6 @@
 """The static files of the web interfaces, which are written by hand and served without a build step.
 
-- `base/` has the colors, form controls, DOM helpers, and language and theme settings that the pages share.
+- `base/` has the colors, form controls, DOM and JSON helpers, and language and theme settings that the pages share.
 - `console/` is the cluster console, which each node serves on its admin listener.
 - `objects/` is the page for trying out replicated objects.
 

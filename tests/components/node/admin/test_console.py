@@ -354,9 +354,7 @@ def test_every_translation_key_is_defined_and_used(page: str) -> None:
     unused = {
         key for key in defined if key.removesuffix(".one") not in used and not key.startswith(tuple(prefixes - {""}))
     }
-    assert unused <= {"remove", "remove.do", "remove.text"}, (
-        "only the keys that are built from a membership change's name may appear unused"
-    )
+    assert not unused
 
 
 def test_event_in_two_responses_of_a_slow_peer_is_published_once() -> None:

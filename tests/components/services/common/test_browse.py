@@ -24,6 +24,7 @@ from quorate.services.common.browse import (
     WaitQueueView,
     hide_values,
 )
+from tests.support.console import show_and_delete
 from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
 
@@ -107,7 +108,7 @@ def test_key_can_be_viewed_with_its_history_and_deleted(server: quorate.Server, 
     assert [(version.revision, version.value) for version in item.history] == [*zip(revisions, "0123", strict=True)][
         ::-1
     ]
-    assert browsers.run(browsers.for_service("etcd").delete(b"price")) is None
+    assert browsers.run(show_and_delete(browsers.for_service("etcd"), b"price")) is None
     assert client.get("price") is None and browsers.run(browsers.for_service("etcd").item(b"price")) is None
 
 
@@ -139,7 +140,8 @@ def test_only_one_of_two_concurrent_edits_succeeds(server: quorate.Server, servi
         assert shown is not None and shown.value == "0"
         edits = [browser.update(key, value, int(shown.revision)) for value in (b"a", b"b")]
         assert {*await asyncio.gather(*edits)} == {None, KEY_CHANGED}
-        assert await browser.delete(key) is None
+        assert await browser.delete(key, int(shown.revision)) == KEY_CHANGED
+        assert await show_and_delete(browser, key) is None
         assert await browser.update(key, b"c", int(shown.revision)) == KEY_CHANGED
         assert await browser.create(key, b"0") is None
         assert await browser.update(key, b"c", int(shown.revision)) == KEY_CHANGED
@@ -226,8 +228,8 @@ def test_znodes_and_their_locks_can_be_browsed(server: quorate.Server) -> None:
             )
             [session] = browsers.run(browser.sessions()).sessions
             assert session.count == 1
-        assert browsers.run(browser.delete(b"/shop/000")) == "not empty"
-        assert browsers.run(browser.delete(b"/shop/000/inner")) is None
+        assert browsers.run(show_and_delete(browser, b"/shop/000")) == "not empty"
+        assert browsers.run(show_and_delete(browser, b"/shop/000/inner")) is None
         assert zookeeper.exists("/shop/000/inner") is None
         assert len(browsers.run(browser.sessions()).sessions) == 1, "the deletion must not leave a session behind"
     finally:
@@ -269,7 +271,11 @@ def test_objects_are_listed_under_their_class() -> None:
         browser = browsers.for_service("objects")
         item = browsers.run(browser.item(b"stock/007"))
         assert item is not None and item.value is not None and json.loads(item.value)["items"] == 8
-        assert browsers.run(browser.delete(b"stock/007")) is None
+        assert browsers.run(browser.delete(b"stock/007", int(item.revision) + 1)) == KEY_CHANGED
+        assert browsers.names("objects", b"", b"stock/") == [
+            (f"stock/{number:03}", 0) for number in range(PAGE_SIZE + 5)
+        ]
+        assert browsers.run(show_and_delete(browser, b"stock/007")) is None
         assert browsers.run(browser.item(b"stock/007")) is None
 
 

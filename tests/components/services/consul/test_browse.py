@@ -19,6 +19,7 @@ from quorate.services.common.browse import (
 from quorate.services.consul.browse import ConsulBrowser
 from quorate.services.consul.store.catalog import RegisterClientAgent, SetAgentHealth
 from quorate.services.consul.store.catalog_rows import Node
+from tests.support.console import show_and_delete
 from tests.support.consul_cluster import ConsulCluster
 
 
@@ -38,8 +39,8 @@ def test_keys_are_listed_in_pages_and_deleted() -> None:
     assert [entry.path for entry in cluster.run(0, browser.entries(b"", b"", b"077")).entries] == ["app/077"]
     item = cluster.run(0, browser.item(b"app"))
     assert item is not None and (len(item.value or ""), item.size_bytes) == (6, 6)
-    assert cluster.run(0, browser.delete(b"app")) is None and cluster.get("/v1/kv/app").status == 404
-    assert cluster.run(0, browser.delete(b"\xff")) == "the key does not exist"
+    assert cluster.run(0, show_and_delete(browser, b"app")) is None and cluster.get("/v1/kv/app").status == 404
+    assert cluster.run(0, browser.delete(b"\xff", 1)) == KEY_CHANGED
 
 
 def test_only_one_of_two_concurrent_edits_succeeds() -> None:

@@ -25,7 +25,15 @@ from msgspec.structs import replace
 from quorate.objects.model.base import to_url_name
 from quorate.objects.protocol.messages import HIDDEN_ARGUMENTS, SHOW_ARGUMENTS, Catalogue, ObjectName, Problem
 from quorate.objects.protocol.schema_parts import called_function
-from quorate.objects.protocol.task_info import TASK_GONE, TASK_NOT_FOUND, TaskFilter, TaskInfo, TaskPage, redact_url
+from quorate.objects.protocol.task_info import (
+    TASK_GONE,
+    TASK_NOT_FOUND,
+    TaskFilter,
+    TaskInfo,
+    TaskPage,
+    TaskState,
+    redact_url,
+)
 from quorate.services.common.schema_registry import AccessRule
 from quorate.services.objects.execution.result import (
     STRONG_READ,
@@ -186,8 +194,11 @@ class TaskManager:
         timeout_s: float,
         *,
         is_retry: bool = False,
+        state: TaskState | None = None,
     ) -> None:
         """Retry or cancel a task. `is_retry` says that the caller may have sent this request before.
+
+        With `state`, a task that is found in another state is left unchanged.
 
         Raises:
             TaskRequestError: There is no such task, the caller may not change it, or a shard is unavailable.
@@ -205,6 +216,9 @@ class TaskManager:
                     f"an operator can run `quorate task {action}`"
                 )
                 raise TaskRequestError(Problem("forbidden", "BadRequest", message))
+            if state is not None and is_dead_letter(task) != (state == "failed"):
+                message = f"task {task_id} is no longer {state}"
+                raise TaskRequestError(Problem("unknown" if in_doubt else "invalid", "BadRequest", message))
             shard = self._client.owner(slot := task_slot(task))
             try:
                 async with asyncio.timeout_at(deadline_s):

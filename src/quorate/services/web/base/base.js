@@ -34,6 +34,17 @@ export function draw(tag, attributes = {}, ...children) {
   return populate(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
 }
 
+/** Ignore the second click of a double click on a button, and the repetitions of a held Enter key. */
+export function ignoreRepeatedInput() {
+  const ignore = (event) => {
+    const isRepeated = event.type === "click" ? event.detail > 1 : event.repeat && event.key === "Enter";
+    if (!isRepeated || !event.target.closest("button, input")) return;
+    event.preventDefault();
+    event.stopPropagation();
+  };
+  for (const type of ["click", "keydown"]) addEventListener(type, ignore, true);
+}
+
 const memos = new WeakMap(); // element -> { version, build }
 
 /**

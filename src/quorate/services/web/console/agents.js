@@ -1,13 +1,13 @@
 // The agents view: the Consul agents of servers and application hosts, with their services and failing checks.
 
 import { make } from "./base.js";
-import { fetchView } from "./fresh.js";
+import { loadView, outcomeOf } from "./fresh.js";
 import { CATALOG_SERVICE, checkItem, disabledHint, hasCatalog, statusChip } from "./services.js";
-import { canModify, scheduleRender } from "./state.js";
+import { choice } from "./state.js";
+import { searchBox, table } from "./widgets.js";
 import { t } from "./words.js";
 
 const COLUMNS = ["member", "address", "role", "status", "services", "failing"];
-let search = "";
 
 /** Return the note after a list that is empty, or that has fewer than `count` items. */
 const remainder = (items, count) =>
@@ -55,24 +55,7 @@ function card({ agents, count, failed_count: failed }) {
       make("h2", {}, t("agents.count", { count })),
       failed > 0 && statusChip("critical", t("agents.failed", { count: failed })),
     ),
-    make(
-      "div",
-      { className: "scrolls", tabIndex: 0 },
-      make(
-        "table",
-        {},
-        make(
-          "thead",
-          {},
-          make(
-            "tr",
-            {},
-            COLUMNS.map((column) => make("th", { scope: "col", className: `column-${column}` }, t(`column.${column}`))),
-          ),
-        ),
-        make("tbody", {}, agents.map(agentRow)),
-      ),
-    ),
+    table(COLUMNS, agents.map(agentRow)),
     count > agents.length && make("p", { className: "quiet" }, t("agents.others", { count: count - agents.length })),
   );
 }
@@ -80,27 +63,12 @@ function card({ agents, count, failed_count: failed }) {
 export function showAgents() {
   const title = make("h1", {}, t("view.agents"));
   if (!hasCatalog()) return make("section", { className: "catalog" }, title, disabledHint());
-  const overview = fetchView("agents", [CATALOG_SERVICE], canModify() ? "change" : "look", search.trim())[
-    CATALOG_SERVICE
-  ];
+  const source = loadView(CATALOG_SERVICE, "agents", { search: choice("search").trim() });
   return make(
     "section",
     { className: "catalog agents", "data-key": "agents" },
-    make(
-      "header",
-      {},
-      title,
-      make("input", {
-        type: "search",
-        value: search,
-        placeholder: t("agents.search"),
-        "aria-label": t("agents.search"),
-        oninput: (event) => {
-          search = event.target.value;
-          scheduleRender();
-        },
-      }),
-    ),
-    overview?.count ? card(overview) : make("p", { className: "card hint" }, t(overview ? "agents.none" : "waiting")),
+    make("header", {}, title, searchBox(t("agents.search"))),
+    source.data?.count > 0 && card(source.data),
+    outcomeOf(source, !source.data?.count && t("agents.none")),
   );
 }

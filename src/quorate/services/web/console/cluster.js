@@ -1,11 +1,12 @@
 // The cluster view: current status and load of nodes and groups, and the leadership history.
 
 import { make } from "./base.js";
-import { choose, confirm, runAction } from "./dialogs.js";
+import { choose, confirm, runAction, send } from "./dialogs.js";
 import { describeEvent, leaderPeriods, mergedEvents } from "./history.js";
-import { addressOf, request } from "./node.js";
+import { addressOf } from "./node.js";
 import { plot, sparkline } from "./plot.js";
-import { canModify, localReport, scheduleRender, serversOf, services, shardedRouter, state } from "./state.js";
+import { canModify, choice, localReport, navigate, serversOf, services, shardedRouter, state } from "./state.js";
+import { button, headline, table } from "./widgets.js";
 import { bytes, duration, list, number, t, time } from "./words.js";
 
 const PLOT_MS = 5 * 60_000;
@@ -13,29 +14,20 @@ const COLLAPSED_EVENT_COUNT = 14;
 const MAX_LAG_ENTRIES = 100; // tolerance, because nodes report their indexes at slightly different times
 const MAX_LISTED_NODES = 9; // a larger cluster is summarized
 const MAX_LISTED_PROBLEMS = 5;
-let showAllEvents = false;
-let showAllNodes = false;
 
 const isLarge = () => localReport().members.length > MAX_LISTED_NODES;
 
 /** Return whether the views omit healthy data nodes and shards. */
-export const isSummarized = () => isLarge() && !showAllNodes;
+export const isSummarized = () => isLarge() && !choice("nodes");
+
+/** Return a button that switches the choice `name` between all items and some. */
+const allToggle = (name, allLabel, someLabel) =>
+  button(choice(name) ? someLabel : allLabel, () => navigate({ [name]: choice(name) ? "" : "all" }), {
+    className: "plain",
+  });
 
 /** Return the button that switches a large cluster between the summary and the full list. */
-export const summaryToggle = () =>
-  isLarge() &&
-  make(
-    "button",
-    {
-      type: "button",
-      className: "plain",
-      onclick: () => {
-        showAllNodes = !showAllNodes;
-        scheduleRender();
-      },
-    },
-    t(showAllNodes ? "nodes.summarize" : "nodes.all"),
-  );
+export const summaryToggle = () => isLarge() && allToggle("nodes", t("nodes.all"), t("nodes.summarize"));
 
 /** Return the problems that name the unreachable nodes: one for each, or one for all if the cluster is large. */
 export const unreachableProblems = (kind, nodes) =>
@@ -127,26 +119,32 @@ function problemsOf(node, report) {
     });
 }
 
+/** Return the names of a service's groups for which no reachable node knows a leader. */
+export const leaderlessGroups = (service) =>
+  groupNames(service).filter(
+    (name) => !leaderOf(name) && replicasOf(name).every((replica) => replica.reported_leader === null),
+  );
+
+/** Return the headline that every view starts with while a group has no quorum. */
+export function quorumHeadline() {
+  const names = services().flatMap((service) => {
+    const leaderless = leaderlessGroups(service);
+    return leaderless.length === groupNames(service).length ? [service] : leaderless;
+  });
+  if (!names.length) return null;
+  if (names.length > MAX_LISTED_NODES) names.push(t("others", { count: names.splice(MAX_LISTED_NODES - 1).length }));
+  const voters = localReport().members.filter((member) => member.voter);
+  const here = voters.filter((member) => state.reports[member.node]).length;
+  const reach = here * 2 <= voters.length && t("quorum.cut-off", { node: state.hello.node, here, all: voters.length });
+  return headline("bad", t("quorum.lost", { groups: list(names) }), [reach, t("quorum.effect")], "quorum");
+}
+
 function findProblems() {
   const members = localReport().members;
   const problems = unreachableProblems(
     "bad",
     members.map((member) => member.node).filter((node) => !state.reports[node]),
   );
-  const voters = members.filter((member) => member.voter);
-  const isCutOff = voters.filter((member) => !state.reports[member.node]).length * 2 > voters.length;
-  for (const service of services()) {
-    const leaderless = groupNames(service).filter(
-      (name) => !leaderOf(name) && replicasOf(name).every((replica) => replica.reported_leader === null),
-    );
-    if (leaderless.length && isCutOff) problems.push(["bad", t("trouble.cut-off", { service })]);
-    else if (leaderless.length > 1)
-      problems.push([
-        "bad",
-        t("trouble.shards", { service, shards: list(leaderless.map((name) => name.split("/")[1])) }),
-      ]);
-    else if (leaderless.length) problems.push(["bad", t("trouble.leaderless", { service: leaderless[0] })]);
-  }
   for (const [node, report] of Object.entries(state.reports)) problems.push(...problemsOf(node, report));
   if (members.every((member) => state.reports[member.node])) {
     const nodes = Object.keys(state.reports).filter((node) =>
@@ -165,43 +163,34 @@ function findProblems() {
 
 function summary() {
   const problems = findProblems();
+  if (!problems.length && quorumHeadline()) return null;
   const worst = problems.some(([kind]) => kind === "bad") ? "bad" : problems.length ? "warn" : "good";
   if (isSummarized() && problems.length > MAX_LISTED_PROBLEMS)
     problems.push([worst, t("trouble.more", { count: problems.splice(MAX_LISTED_PROBLEMS - 1).length })]);
   const reachableCount = Object.keys(state.reports).length;
-  return make(
-    "section",
-    { className: `summary ${worst}`, "aria-live": "polite" },
-    make("i", { className: "light", "aria-hidden": "true" }),
-    make(
-      "div",
-      {},
-      make("h1", {}, problems.length ? problems[0][1] : t("well")),
-      make(
-        "p",
-        { className: "quiet" },
-        [
-          ...problems.slice(1).map(([, text]) => text),
-          t("summary", { here: reachableCount, all: localReport().members.length, services: list(services()) }),
-        ].join(" · "),
-      ),
-    ),
-  );
+  return headline(worst, problems[0]?.[1] ?? t("well"), [
+    ...problems.slice(1).map(([, text]) => text),
+    t("summary", { here: reachableCount, all: localReport().members.length, services: list(services()) }),
+  ]);
 }
 
 // --- nodes -------------------------------------------------------------------------------------------
 
-const transfer = (service, node) =>
-  runAction(() => request("/transfer", { body: { service, node, forward: true }, right: "change" }));
+/** Return a menu's choice that makes `node` the leader of a group, or null if it cannot become that now. */
+export function transferChoice(name, node, label) {
+  const group = leaderOf(name);
+  if (!group || group.leader === node || !group.voters.includes(node) || !state.reports[node]) return null;
+  const run = () => runAction(() => send("/transfer", { service: name, node, leader: group.leader, forward: true }));
+  return { label, text: t("lead.text", { node: group.leader }), run };
+}
 
-async function changeMember(change, node) {
-  const dryRun = await request("/members", { body: { change, node, dry_run: true }, right: "change" });
-  const text = [t(`${change}.text`, { node }), dryRun.danger, dryRun.problem].filter(Boolean).join(" ");
-  if (!dryRun.problem && (await confirm(t(change, { node }), text, t(`${change}.do`)))) {
-    await runAction(() =>
-      request("/members", { body: { change, node, force: Boolean(dryRun.danger) }, right: "change" }),
-    );
-  } else if (dryRun.problem) await runAction(async () => dryRun);
+async function removeMember(node, expected) {
+  const body = { change: "remove", node, expected };
+  const dryRun = await send("/members", { ...body, dry_run: true }).catch((error) => ({ problem: error.message }));
+  const text = [t("remove.text", { node }), dryRun.danger].filter(Boolean).join(" ");
+  if (dryRun.problem) await runAction(() => dryRun);
+  else if (await confirm(t("remove", { node }), text, t("remove.do")))
+    await runAction(() => send("/members", { ...body, force: Boolean(dryRun.danger) }));
 }
 
 /** @param {Admin.MemberStatus} member */
@@ -211,40 +200,24 @@ function menu(member) {
   if (addressOf(member) && node !== state.hello.node)
     choices.push({ label: t("open"), text: addressOf(member), run: () => window.open(addressOf(member)) });
   if (canModify()) {
-    for (const service of services()) {
-      const leader = leaderOf(service);
-      if (member.voter && state.reports[node] && leader && leader.leader !== node) {
-        choices.push({
-          label: t("lead", { service }),
-          text: t("lead.text", { node: leader.leader }),
-          run: () => transfer(service, node),
-        });
-      }
-    }
+    const expected = localReport().membership.version;
+    const names = services().flatMap(groupNames);
+    choices.push(...names.map((name) => transferChoice(name, node, t("lead", { service: name }))).filter(Boolean));
     if (!member.voter && !member.data_node)
       choices.push({
         label: t("promote", { node }),
         text: t("promote.text", { node }),
-        run: () => runAction(() => request("/members", { body: { change: "promote", node }, right: "change" })),
+        run: () => runAction(() => send("/members", { change: "promote", node, expected })),
       });
     choices.push({
       label: t("remove", { node }),
       text: t("remove.short"),
-      run: () => changeMember("remove", node).catch((error) => runAction(() => Promise.reject(error))),
+      run: () => removeMember(node, expected),
     });
   }
   if (!choices.length) return null;
-  return make(
-    "button",
-    {
-      type: "button",
-      className: "icon",
-      "aria-label": t("menu", { node }),
-      title: t("menu", { node }),
-      onclick: () => choose(t("node", { node }), choices),
-    },
-    "⋯",
-  );
+  const title = t("menu", { node });
+  return button("⋯", () => choose(t("node", { node }), choices), { className: "icon", "aria-label": title, title });
 }
 
 const metric = (name, value, className = "") => make("div", {}, make("dt", {}, name), make("dd", { className }, value));
@@ -488,7 +461,7 @@ function timeline() {
       "ol",
       { className: "events" },
       newest
-        .slice(0, showAllEvents ? 200 : COLLAPSED_EVENT_COUNT)
+        .slice(0, choice("events") ? 200 : COLLAPSED_EVENT_COUNT)
         .map((event) =>
           make(
             "li",
@@ -498,19 +471,7 @@ function timeline() {
           ),
         ),
     ),
-    newest.length > COLLAPSED_EVENT_COUNT &&
-      make(
-        "button",
-        {
-          type: "button",
-          className: "plain",
-          onclick: () => {
-            showAllEvents = !showAllEvents;
-            scheduleRender();
-          },
-        },
-        t(showAllEvents ? "less" : "more"),
-      ),
+    newest.length > COLLAPSED_EVENT_COUNT && allToggle("events", t("more"), t("less")),
   );
 }
 
@@ -550,26 +511,7 @@ export function showCluster() {
       "section",
       { className: "card wide" },
       make("h2", {}, t("services")),
-      make(
-        "div",
-        { className: "scrolls", tabIndex: 0 },
-        make(
-          "table",
-          {},
-          make(
-            "thead",
-            {},
-            make(
-              "tr",
-              {},
-              ["service", "leader", "term", "replicas", "rate", "contents"].map((name) =>
-                make("th", { scope: "col" }, t(`column.${name}`)),
-              ),
-            ),
-          ),
-          make("tbody", {}, services().flatMap(serviceRows)),
-        ),
-      ),
+      table(["service", "leader", "term", "replicas", "rate", "contents"], services().flatMap(serviceRows)),
     ),
     timeline(),
   ];

@@ -1,17 +1,19 @@
 // Console entry point: renders the header, the connection alert and one of the views whenever `state` changes.
 
 import { showAgents } from "./agents.js";
-import { $, make, update } from "./base.js";
-import { showCluster } from "./cluster.js";
+import { $, ignoreRepeatedInput, make, update } from "./base.js";
+import { quorumHeadline, showCluster } from "./cluster.js";
 import { showData } from "./data.js";
-import { hasEventualObjects, showEventual } from "./eventual.js";
+import { showEventual } from "./eventual.js";
+import { shellCommand } from "./exact.js";
+import { showWithAge } from "./fresh.js";
 import { showLocks } from "./locks.js";
 import { addressOf, findClusterMismatch, followStream, logIn, logOut } from "./node.js";
 import { applyPreferences, preferenceControls } from "./preferences.js";
 import { hasCatalog, showServices } from "./services.js";
 import { showSessions } from "./sessions.js";
 import { showShards } from "./shards.js";
-import { canModify, localReport, scheduleRender, setRenderer, state } from "./state.js";
+import { canModify, choice, hasEventualObjects, localReport, scheduleRender, setRenderer, state } from "./state.js";
 import { hasTasks, showTasks } from "./tasks.js";
 import { t } from "./words.js";
 
@@ -45,7 +47,14 @@ function header() {
       "nav",
       {},
       views.map((view) =>
-        make("a", { href: `#/${view}`, "aria-current": view === state.view ? "page" : null }, t(`view.${view}`)),
+        make(
+          "a",
+          {
+            href: (view !== state.view && state.addresses[view]) || `#/${view}`,
+            "aria-current": view === state.view ? "page" : null,
+          },
+          t(`view.${view}`),
+        ),
       ),
     ),
     make(
@@ -107,7 +116,8 @@ async function onLoginSubmit(event) {
 function loginCommand() {
   const isSecure = location.protocol === "https:";
   const endpoint = `${location.hostname}:${location.port || (isSecure ? 443 : 80)}`;
-  return `quorate console --endpoint ${endpoint}${isSecure ? " --ca ca.pem --token-file FILE" : ""}`;
+  const security = isSecure ? ["--ca", "ca.pem", "--token-file", "FILE"] : [];
+  return shellCommand("quorate", "console", "--endpoint", endpoint, ...security);
 }
 
 function loginForm() {
@@ -135,19 +145,27 @@ function render() {
   update($("alert"), connectionAlert());
   document.body.classList.toggle("gone", state.isDisconnected);
   if (state.needsLogin) update($("main"), loginForm());
-  else if (state.hello && localReport()) update($("main"), VIEWS[state.view]());
+  else if (state.hello && localReport())
+    update(
+      $("main"),
+      showWithAge(() => [quorumHeadline(), VIEWS[state.view]()]),
+    );
   else update($("main"), make("p", { className: "quiet waiting" }, t("waiting")));
 }
 
 function route() {
-  const [view, subpath] = /^#\/(\w+)\/?(.*)$/.exec(location.hash)?.slice(1) ?? [];
+  const [view, subpath, query] = /^#\/(\w+)\/?([^?]*)(.*)$/.exec(location.hash)?.slice(1) ?? [];
   const previousView = state.view;
-  state.view = view in VIEWS ? view : "cluster";
+  state.view = Object.hasOwn(VIEWS, view) ? view : "cluster";
   state.subpath = subpath ?? "";
+  state.choices = new URLSearchParams(query);
+  if (view === state.view) state.addresses[view] = location.hash;
+  for (const input of $("main").querySelectorAll("input")) if (input.type === "search") input.value = choice("search");
   if (previousView !== state.view) scrollTo(0, 0);
   scheduleRender();
 }
 
+ignoreRepeatedInput();
 await applyPreferences();
 const mismatch = await findClusterMismatch();
 const link = LOGIN_LINK.test(location.hash) ? location.hash.slice(1) : "";

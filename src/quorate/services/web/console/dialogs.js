@@ -1,12 +1,30 @@
-// Modal dialogs: confirmation of irreversible actions, forms, action menus and error messages.
+// Modal dialogs: confirmation of irreversible actions, forms, action menus and error messages. Every change goes
+// through `runAction` or `showForm`, and its request names the state that the user saw.
 
 import { $, make } from "./base.js";
+import { refresh } from "./fresh.js";
+import { request } from "./node.js";
+import { button } from "./widgets.js";
 import { t } from "./words.js";
+
+const inFlight = new Map(); // request -> its response
+
+/** Send a change, unless the same one is still in flight. Then load the displayed data again. */
+export function send(path, body) {
+  const key = JSON.stringify([path, body]);
+  const finish = () => {
+    inFlight.delete(key);
+    refresh();
+  };
+  if (!inFlight.has(key)) inFlight.set(key, request(path, { body, right: "change" }).finally(finish));
+  return inFlight.get(key);
+}
 
 function openDialog(...content) {
   const dialog = /** @type {HTMLDialogElement} */ ($("dialog"));
   dialog.replaceChildren(...content.flat());
   dialog.ariaLabel = dialog.querySelector("h2").textContent;
+  dialog.returnValue = "";
   dialog.showModal();
   return dialog;
 }
@@ -20,11 +38,10 @@ export function confirm(title, text, action, dismissal = t("cancel")) {
       make(
         "div",
         { className: "buttons" },
-        make("button", { type: "button", autofocus: true, onclick: () => dialog.close() }, dismissal),
-        make("button", { type: "button", className: "danger", onclick: () => dialog.close("yes") }, action),
+        button(dismissal, () => dialog.close(), { autofocus: true }),
+        button(action, () => dialog.close("yes"), { className: "danger" }),
       ),
     );
-    dialog.returnValue = "";
     dialog.onclose = () => resolve(dialog.returnValue === "yes");
   });
 }
@@ -33,28 +50,18 @@ export function confirm(title, text, action, dismissal = t("cancel")) {
 export function choose(title, choices) {
   const dialog = openDialog(
     make("h2", {}, title),
-    choices.map(({ label, text, run }) =>
-      make(
-        "button",
-        {
-          type: "button",
-          className: "choice",
-          onclick: () => {
-            dialog.close();
-            run();
-          },
-        },
-        make("b", {}, label),
-        make("span", { className: "quiet" }, text),
-      ),
+    choices.map(({ label, text }, index) =>
+      button([make("b", {}, label), make("span", { className: "quiet" }, text)], () => dialog.close(String(index)), {
+        className: "choice",
+      }),
     ),
     make(
       "div",
       { className: "buttons" },
-      make("button", { type: "button", onclick: () => dialog.close() }, t("cancel")),
+      button(t("cancel"), () => dialog.close()),
     ),
   );
-  dialog.onclose = null;
+  dialog.onclose = () => choices[dialog.returnValue]?.run();
 }
 
 export function showMessage(title, text) {
@@ -64,7 +71,7 @@ export function showMessage(title, text) {
     make(
       "div",
       { className: "buttons" },
-      make("button", { type: "button", className: "main", onclick: () => dialog.close() }, t("close")),
+      button(t("close"), () => dialog.close(), { className: "main" }),
     ),
   );
   dialog.onclose = null;
@@ -96,7 +103,7 @@ export async function runAction(change) {
 export function showForm(title, fields, change) {
   return new Promise((resolve) => {
     const message = make("div", { role: "alert" });
-    const cancel = make("button", { type: "button", onclick: () => dialog.close() }, t("cancel"));
+    const cancel = button(t("cancel"), () => dialog.close());
     const save = make("button", { className: "main" }, t("save"));
     const onsubmit = async (event) => {
       event.preventDefault();
@@ -118,7 +125,6 @@ export function showForm(title, fields, change) {
       make("div", { className: "buttons" }, cancel, save),
     );
     const dialog = openDialog(form);
-    dialog.returnValue = "";
     dialog.onclose = () => resolve(dialog.returnValue === "yes");
   });
 }

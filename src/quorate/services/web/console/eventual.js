@@ -4,19 +4,11 @@
 
 import { make } from "./base.js";
 import { isSummarized, nodeName, summaryToggle } from "./cluster.js";
-import { localReport, state } from "./state.js";
+import { hasEventualObjects, localReport, state, eventualStatsOf as statsOf } from "./state.js";
+import { headline, table } from "./widgets.js";
 import { bytes, duration, list, number, t } from "./words.js";
 
 const MAX_LAG_MS = 1_000; // a shorter lag is ordinary replication delay
-
-/**
- * Return a report's statistics of eventually consistent objects, or undefined if the node has no such classes or data.
- * @param {Admin.ConsoleStatus} report
- */
-const statsOf = (report) =>
-  report?.routers?.map((router) => router.frontend).find((stats) => "eventual_objects" in stats);
-
-export const hasEventualObjects = () => Object.values(state.reports).some(statsOf);
 
 const isLagging = (stats) => stats.eventual_lag_ms >= MAX_LAG_MS;
 const isDivergent = (stats) => stats.eventual_divergent_slots > 0;
@@ -41,17 +33,10 @@ function summary(nodes) {
     reported.some((stats) => isLagging(stats) || isDivergent(stats)) && t("eventual.divergent"),
     reported.some(isHandingOff) && t("eventual.handoff"),
   ].filter(Boolean);
-  return make(
-    "section",
-    { className: `summary ${problems.length ? "warn" : "good"}`, "data-key": "summary", "aria-live": "polite" },
-    make("i", { className: "light", "aria-hidden": "true" }),
-    make(
-      "div",
-      {},
-      make("h1", {}, problems[0] ?? t("eventual.well")),
-      make("p", { className: "quiet" }, [...problems.slice(1), t("eventual.purpose")].join(" · ")),
-    ),
-  );
+  return headline(problems.length ? "warn" : "good", problems[0] ?? t("eventual.well"), [
+    ...problems.slice(1),
+    t("eventual.purpose"),
+  ]);
 }
 
 /** Return whether a node gets its own row. A summary omits the data nodes that are in step. */
@@ -83,26 +68,17 @@ export function showEventual() {
   const nodes = [
     ...new Set([...localReport().members.map((member) => member.node), ...Object.keys(state.reports).map(Number)]),
   ].sort((a, b) => a - b);
-  const headers = [
-    make("th", { scope: "col" }, t("column.member")),
-    COLUMNS.map(([name]) => make("th", { scope: "col", className: "figure" }, t(`column.${name}`))),
-  ];
+  const headers = COLUMNS.map(([name]) => make("th", { scope: "col", className: "figure" }, t(`column.${name}`)));
   return [
     summary(nodes),
     make(
       "section",
       { className: "card wide placement", "data-key": "eventual" },
       make("h2", { id: "eventual-title" }, t("eventual.title")),
-      make(
-        "div",
-        { className: "scrolls", role: "region", tabIndex: 0, "aria-labelledby": "eventual-title" },
-        make(
-          "table",
-          {},
-          make("thead", {}, make("tr", {}, headers)),
-          make("tbody", {}, nodes.filter(isListed).map(nodeRow)),
-        ),
-      ),
+      table(["member", ...headers], nodes.filter(isListed).map(nodeRow), {
+        role: "region",
+        "aria-labelledby": "eventual-title",
+      }),
       summaryToggle(),
       make("p", { className: "quiet" }, t("eventual.notes")),
     ),

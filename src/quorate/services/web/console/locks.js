@@ -1,15 +1,16 @@
 // The locks view: holders and waiters of locks, elections and queues.
 
 import { make } from "./base.js";
-import { confirm, runAction } from "./dialogs.js";
-import { fetchView } from "./fresh.js";
-import { request } from "./node.js";
-import { canModify, scheduleRender, services, state } from "./state.js";
+import { confirm, runAction, send } from "./dialogs.js";
+import { loadView, outcomeOfAll } from "./fresh.js";
+import { showDeadLetters } from "./letters.js";
+import { canModify, choice, services, state } from "./state.js";
 import { readable } from "./values.js";
+import { button, choiceButton } from "./widgets.js";
 import { duration, number, t } from "./words.js";
 
 const UNLOCKABLE = ["lock", "election", "rwlock", "semaphore"];
-let filter = "";
+const MAX_RECIPES = 500; // the most that a node lists for one service
 
 /** Return a claim's display name: the address of a service instance, the owner name, or the session ID. */
 function nameOf(claim) {
@@ -29,8 +30,8 @@ async function unlock(service, recipe, claim) {
   ]
     .map((key) => t(key, values))
     .join(" ");
-  if (!(await confirm(t("unlock"), text, t("unlock.do")))) return;
-  if (await runAction(() => request("/unlock", { body: { service, path, token }, right: "change" }))) scheduleRender();
+  if (await confirm(t("unlock"), text, t("unlock.do")))
+    await runAction(() => send("/unlock", { service, path, token }));
 }
 
 function claimRow(claim, isHolder, onUnlock) {
@@ -45,7 +46,7 @@ function claimRow(claim, isHolder, onUnlock) {
     make("span", {}, nameOf(claim)),
     age && make("small", { className: "quiet" }, age),
     isHolder && make("small", { className: "token" }, t("token", { token: String(claim.token) })),
-    onUnlock && make("button", { type: "button", onclick: onUnlock }, t("unlock")),
+    onUnlock && button(t("unlock"), onUnlock),
   );
 }
 
@@ -77,6 +78,12 @@ function card(service, recipe) {
           ),
         ),
       ),
+    recipe.counts.dead > 0 &&
+      make(
+        "a",
+        { href: `#/locks?${new URLSearchParams({ service, dead: recipe.path })}` },
+        t("letters", { name: readable(recipe.name) }),
+      ),
     holders.length > 0 &&
       make(
         "ul",
@@ -96,10 +103,12 @@ function card(service, recipe) {
 }
 
 export function showLocks() {
-  const byService = fetchView("locks", services(), canModify() ? "change" : "look");
-  const all = Object.entries(byService).flatMap(([service, recipes]) => recipes.map((recipe) => [service, recipe]));
+  if (choice("dead")) return showDeadLetters(choice("service"), choice("dead"));
+  // A delayed job becomes due without a write.
+  const sources = services().map((service) => loadView(service, "locks", {}, { isTimed: true }));
+  const all = sources.flatMap(({ parameters, data }) => (data ?? []).map((recipe) => [parameters.service, recipe]));
   const kinds = [...new Set(all.map(([, recipe]) => recipe.kind))];
-  if (filter && !kinds.includes(filter)) filter = "";
+  const filter = kinds.includes(choice("kind")) ? choice("kind") : "";
   return make(
     "section",
     { className: "locks" },
@@ -111,29 +120,15 @@ export function showLocks() {
         "div",
         { className: "tabs" },
         kinds.length > 1 &&
-          ["", ...kinds].map((kind) =>
-            make(
-              "button",
-              {
-                type: "button",
-                "aria-pressed": String(kind === filter),
-                onclick: () => {
-                  filter = kind;
-                  scheduleRender();
-                },
-              },
-              t(kind ? `kind.${kind}` : "all"),
-            ),
-          ),
+          ["", ...kinds].map((kind) => choiceButton(t(kind ? `kind.${kind}` : "all"), "kind", kind, filter)),
       ),
     ),
-    all.length === 0 &&
-      make(
-        "div",
-        { className: "card hint" },
-        make("p", {}, t("locks.none")),
-        make("pre", { className: "command" }, "quorate lock printer -- sleep 60"),
-      ),
+    outcomeOfAll(
+      sources,
+      all.length === 0 && [t("locks.none"), " ", make("code", {}, "quorate lock printer -- sleep 60")],
+    ),
+    sources.some(({ data }) => data?.length >= MAX_RECIPES) &&
+      make("p", { className: "warn" }, t("locks.cut", { count: MAX_RECIPES })),
     make(
       "div",
       { className: "lines" },

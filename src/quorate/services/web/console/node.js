@@ -3,9 +3,11 @@
 // The cookie alone grants no access: each request also carries a key that only this page knows. The event stream uses
 // the read-only key, because it is retried continuously while the node is down.
 
+import { parseJson } from "./exact.js";
 import { localReport, onStreamEvent, scheduleRender, state } from "./state.js";
 
 const STREAM_TIMEOUT_MS = 4_000; // the node is considered unreachable after this long without data
+const READ_TIMEOUT_MS = 20_000;
 const RECONNECT_DELAY_MS = 400;
 
 const authHeaders = (permission) =>
@@ -15,18 +17,18 @@ const authHeaders = (permission) =>
  * Send a GET, or a POST if `body` is given, and return the JSON response. Throws the node's error message on failure.
  * The error has `isRejection` if the node certainly did not execute the request.
  * @param {string} path
- * @param {{ body?: object, right?: string }} [options]
+ * @param {{ body?: object, right?: string, isKept?: (path: string[]) => boolean }} [options]
  */
-export async function request(path, { body, right: permission = "look" } = {}) {
+export async function request(path, { body, right: permission = "look", isKept } = {}) {
   const headers = authHeaders(permission);
   /** @type {RequestInit} */
   const options = { headers, cache: "no-store" };
   if (body !== undefined) {
     headers["content-type"] = "application/json";
     Object.assign(options, { method: "POST", body: JSON.stringify(body) });
-  }
+  } else options.signal = AbortSignal.timeout(READ_TIMEOUT_MS);
   const response = await fetch(path, options);
-  if (response.ok) return response.json();
+  if (response.ok) return isKept ? parseJson(await response.text(), isKept) : response.json();
   const { problem } = await response.json().catch(() => ({}));
   throw Object.assign(new Error(problem ?? response.statusText), { isRejection: response.status < 500 });
 }

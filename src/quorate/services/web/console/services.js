@@ -1,14 +1,15 @@
 // The services view: the instances in the Consul catalog, and their health checks.
 
 import { make } from "./base.js";
-import { fetchView } from "./fresh.js";
-import { canModify, scheduleRender, services } from "./state.js";
+import { leaderlessGroups } from "./cluster.js";
+import { loadView, outcomeOf } from "./fresh.js";
+import { choice, services, state } from "./state.js";
+import { choiceButton, table } from "./widgets.js";
 import { number, t } from "./words.js";
 
 export const CATALOG_SERVICE = "consul";
 const COLORS = { critical: "bad", warning: "warn", passing: "good" };
 const COLUMNS = ["instance", "member", "address", "tags", "checks"];
-let onlyUnhealthy = false;
 
 export const hasCatalog = () => services().includes(CATALOG_SERVICE);
 
@@ -20,7 +21,13 @@ export const disabledHint = () =>
     make("pre", { className: "command" }, "quorate service enable consul"),
   );
 
-export const statusChip = (status, text) => make("span", { className: `chip health ${COLORS[status]}` }, text);
+/** Return whether the catalog is current. Without a quorum, it cannot record that an agent or a check has failed. */
+const isCurrent = () => !state.isDisconnected && !leaderlessGroups(CATALOG_SERVICE).length;
+const colorOf = (status) => (isCurrent() ? COLORS[status] : "quiet");
+const qualify = (text) => (isCurrent() ? text : t("last-known", { text }));
+
+export const statusChip = (status, text) =>
+  make("span", { className: `chip health ${colorOf(status)}` }, qualify(text));
 
 export function checkItem(check) {
   const showsOutput = check.status !== "passing" && check.output;
@@ -43,8 +50,8 @@ function instanceRow(instance) {
       { scope: "row" },
       make(
         "span",
-        { className: `node ${COLORS[instance.status]}` },
-        make("i", { role: "img", "aria-label": t(`health.${instance.status}`) }),
+        { className: `node ${colorOf(instance.status)}` },
+        make("i", { role: "img", "aria-label": qualify(t(`health.${instance.status}`)) }),
       ),
       " ",
       instance.id,
@@ -83,24 +90,7 @@ function card({ name, counts, instances }) {
         (status) => counts[status] > 0 && statusChip(status, `${number(counts[status])} ${t(`health.${status}`)}`),
       ),
     ),
-    make(
-      "div",
-      { className: "scrolls", tabIndex: 0 },
-      make(
-        "table",
-        {},
-        make(
-          "thead",
-          {},
-          make(
-            "tr",
-            {},
-            COLUMNS.map((column) => make("th", { scope: "col" }, t(`column.${column}`))),
-          ),
-        ),
-        make("tbody", {}, instances.map(instanceRow)),
-      ),
-    ),
+    table(COLUMNS, instances.map(instanceRow)),
     hidden > 0 && make("p", { className: "quiet" }, t("others", { count: hidden })),
   );
 }
@@ -108,21 +98,9 @@ function card({ name, counts, instances }) {
 export function showServices() {
   const title = make("h1", {}, t("view.services"));
   if (!hasCatalog()) return make("section", { className: "catalog" }, title, disabledHint());
-  const catalog = fetchView("services", [CATALOG_SERVICE], canModify() ? "change" : "look")[CATALOG_SERVICE];
-  const shown = (catalog?.services ?? []).filter(({ counts }) => !onlyUnhealthy || counts.warning || counts.critical);
-  const tab = (value, label) =>
-    make(
-      "button",
-      {
-        type: "button",
-        "aria-pressed": String(value === onlyUnhealthy),
-        onclick: () => {
-          onlyUnhealthy = value;
-          scheduleRender();
-        },
-      },
-      label,
-    );
+  const source = loadView(CATALOG_SERVICE, "services");
+  const catalog = source.data;
+  const shown = (catalog?.services ?? []).filter(({ counts }) => !choice("only") || counts.warning || counts.critical);
   return make(
     "section",
     { className: "catalog" },
@@ -130,10 +108,15 @@ export function showServices() {
       "header",
       {},
       title,
-      make("div", { className: "tabs" }, tab(false, t("all")), tab(true, t("services.unhealthy"))),
+      make(
+        "div",
+        { className: "tabs" },
+        choiceButton(t("all"), "only", ""),
+        choiceButton(t("services.unhealthy"), "only", "unhealthy"),
+      ),
     ),
     shown.map(card),
-    shown.length === 0 && make("p", { className: "card hint" }, t(catalog ? "services.none" : "waiting")),
+    outcomeOf(source, shown.length === 0 && t("services.none")),
     catalog?.count > catalog?.services.length &&
       make("p", { className: "quiet" }, t("others", { count: catalog.count - catalog.services.length })),
   );

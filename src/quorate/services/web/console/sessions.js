@@ -2,8 +2,10 @@
 
 import { make } from "./base.js";
 import { nodeName } from "./cluster.js";
-import { fetchView } from "./fresh.js";
+import { loadView, outcomeOfAll } from "./fresh.js";
+import { services } from "./state.js";
 import { readable } from "./values.js";
+import { table } from "./widgets.js";
 import { duration, number, t } from "./words.js";
 
 const link = (service, path) =>
@@ -11,37 +13,15 @@ const link = (service, path) =>
 
 const hasNode = (session) => session.node !== null;
 
-function table(columns, rows) {
-  return make(
-    "div",
-    { className: "scrolls", tabIndex: 0 },
-    make(
-      "table",
-      {},
-      make(
-        "thead",
-        {},
-        make(
-          "tr",
-          {},
-          columns.map((name) => make("th", { scope: "col" }, t(`column.${name}`))),
-        ),
-      ),
-      make("tbody", {}, rows),
-    ),
-  );
-}
-
 export function showSessions() {
-  const activeServices = Object.entries(fetchView("sessions")).filter(
-    ([, { count, watches }]) => count || watches.length,
-  );
+  const sources = services().map((service) => loadView(service, "sessions", {}, { isTimed: true }));
+  const activeServices = sources.filter(({ data }) => data?.count || data?.watches.length);
   return make(
     "section",
     { className: "sessions" },
     make("h1", {}, t("view.sessions")),
-    activeServices.length === 0 && make("p", { className: "card hint" }, t("sessions.none")),
-    activeServices.map(([service, { sessions, count, watches }]) =>
+    outcomeOfAll(sources, activeServices.length === 0 && t("sessions.none")),
+    activeServices.map(({ parameters: { service }, data: { sessions, count, watches } }) =>
       make(
         "section",
         { className: "card", "data-key": service },
@@ -71,6 +51,7 @@ export function showSessions() {
               ),
             ),
           ),
+        count > sessions.length && make("p", { className: "quiet" }, t("others", { count: count - sessions.length })),
         watches.length > 0 && [
           make("h2", {}, t("watches")),
           table(

@@ -3,9 +3,11 @@
 // The event stream does not carry the placement, so the view polls `GET /shards` once per report while it is open.
 
 import { make } from "./base.js";
-import { isSummarized, nodeName, summaryToggle, unreachableProblems } from "./cluster.js";
-import { request } from "./node.js";
-import { localReport, scheduleRender, shardedRouter, state } from "./state.js";
+import { isSummarized, nodeName, summaryToggle, transferChoice, unreachableProblems } from "./cluster.js";
+import { choose } from "./dialogs.js";
+import { load, outcomeOf } from "./fresh.js";
+import { canModify, localReport, shardedRouter, state } from "./state.js";
+import { button, headline } from "./widgets.js";
 import { bytes, list, number, t } from "./words.js";
 
 const SERVICE = "objects";
@@ -19,33 +21,17 @@ const SYMBOLS = { leader: "★", replica: "●", incoming: "+", outgoing: "−" 
 /** @typedef {Omit<Admin.ShardList, "shards"> & { shards: Shard[] }} Listing */
 /** @typedef {Admin.ShardNodeStatus & { startsZone: boolean }} Member A node, as a column of the placement table. */
 
-const poll = { listing: null, problem: "", sentAt: 0, reportAt: -1, isLoading: false };
-
-async function refresh() {
-  if (poll.isLoading || poll.reportAt === state.at) return;
-  Object.assign(poll, { isLoading: true, reportAt: state.at });
-  // Leaders read their counters when the request arrives. The response is later if it waits for an unreachable node.
-  const sentAt = performance.now();
-  try {
-    const listing = await request("/shards");
-    addCallRates(listing, poll.listing, sentAt - poll.sentAt);
-    Object.assign(poll, { listing, sentAt, problem: "" });
-  } catch (error) {
-    poll.problem = error.message;
-  }
-  poll.isLoading = false;
-  scheduleRender();
-}
+let previous = { data: null, at: 0 }; // the latest listing whose call rates are known
 
 /**
  * Set `rate` for each shard with the same leader in both listings. Each node counts only the calls that it executed.
  * @param {Listing} listing
- * @param {Listing} previous
+ * @param {Listing} earlier
  */
-function addCallRates(listing, previous, elapsedMs) {
-  if (!previous || elapsedMs > MAX_SAMPLE_MS) return;
+function addCallRates(listing, earlier, elapsedMs) {
+  if (!earlier || elapsedMs > MAX_SAMPLE_MS) return;
   for (const shard of listing.shards) {
-    const before = previous.shards.find((other) => other.shard === shard.shard && other.leader === shard.leader);
+    const before = earlier.shards.find((other) => other.shard === shard.shard && other.leader === shard.leader);
     if (before && shard.leader !== null)
       shard.rate = Math.round((Math.max(shard.stats.calls - before.stats.calls, 0) * 1000) / elapsedMs);
   }
@@ -82,17 +68,7 @@ function summary(listing) {
     movingCount > 0 && t("shards.moving", { count: movingCount }),
     listing.leader_zone && t("shards.leader-zone", { zone: listing.leader_zone }),
   ];
-  return make(
-    "section",
-    { className: `summary ${problems[0]?.[0] ?? "good"}`, "data-key": "summary", "aria-live": "polite" },
-    make("i", { className: "light", "aria-hidden": "true" }),
-    make(
-      "div",
-      {},
-      make("h1", {}, problems[0]?.[1] ?? t("shards.well")),
-      make("p", { className: "quiet" }, notes.filter(Boolean).join(" · ")),
-    ),
-  );
+  return headline(problems[0]?.[0] ?? "good", problems[0]?.[1] ?? t("shards.well"), notes);
 }
 
 /**
@@ -124,6 +100,14 @@ function reshardProgress({ reshard, shards }) {
 }
 
 // --- slots -----------------------------------------------------------------------------------------
+
+/** @param {Shard} shard */
+function transferButton({ shard, replicas }) {
+  const name = `${SERVICE}/${shard}`;
+  const choices = replicas.map((node) => transferChoice(name, node, t("node", { node }))).filter(Boolean);
+  const title = t("lead", { service: name });
+  return button(title, () => choose(title, choices), { disabled: !choices.length });
+}
 
 /** @param {Listing} listing */
 function slotBar({ shards }) {
@@ -160,6 +144,7 @@ function slotBar({ shards }) {
       ),
       make("span", { "aria-hidden": "true" }, String(SLOT_COUNT - 1)),
     ),
+    selected && canModify() && transferButton(selected),
   );
 }
 
@@ -244,7 +229,7 @@ function holdersCell(shard, members) {
  */
 function shardRow(shard, members) {
   const link = {
-    href: isSelected(shard) ? "#/shards" : `#/shards/${shard.shard}`,
+    href: `#/shards${isSelected(shard) ? "" : `/${shard.shard}`}${state.choices.size ? `?${state.choices}` : ""}`,
     "aria-current": isSelected(shard) ? "true" : null,
   };
   return make(
@@ -384,14 +369,16 @@ function explainUnsharded() {
 
 export function showShards() {
   if (!shardedRouter(localReport(), SERVICE)) return explainUnsharded();
-  refresh();
-  const { listing, problem } = poll;
+  const source = load("/shards", {}, SERVICE);
+  const listing = source.data;
+  if (listing && listing !== previous.data) {
+    // Leaders read their counters when the request arrives. The response is later if it waits for an unreachable node.
+    const at = source.finishedAt - source.tookMs;
+    addCallRates(listing, previous.data, at - previous.at);
+    previous = { data: listing, at };
+  }
   return [
-    problem && !state.isDisconnected
-      ? make("p", { className: "bad", role: "alert", "data-key": "problem" }, t("shards.failed", { problem }))
-      : null,
-    listing
-      ? [summary(listing), listing.reshard && reshardProgress(listing), slotBar(listing), placement(listing)]
-      : make("p", { className: "quiet waiting" }, t("waiting")),
+    outcomeOf(source),
+    listing && [summary(listing), listing.reshard && reshardProgress(listing), slotBar(listing), placement(listing)],
   ];
 }

@@ -13,10 +13,13 @@ export const state = {
   events: {}, // node -> the events it observed
   points: [], // plot points: { at, services: {name: requests/s}, nodes: {node: requests/s}, sync, write }
   at: 0, // timestamp of `reports`, by the node's clock
+  receivedAt: 0, // when `reports` arrived, by the browser's clock
   isDisconnected: false, // the node is unreachable
   needsLogin: false, // the node responded with 401
   view: "cluster",
   subpath: "", // the part of the URL fragment after the view name
+  choices: new URLSearchParams(), // the query at the end of the URL fragment
+  addresses: {}, // view -> the URL fragment with which the user left it
 };
 
 let render = () => {};
@@ -40,6 +43,20 @@ export function scheduleRender() {
     const end = performance.now();
     nextRefreshAt = end + REFRESH_PAUSE_FACTOR * (end - start);
   });
+}
+
+/** Return a choice that the address holds, or an empty string. */
+export const choice = (name) => state.choices.get(name) ?? "";
+
+/** Change choices in the address. A new `subpath` also adds an entry to the browser's history. */
+export function navigate(changes, subpath = state.subpath) {
+  const method = subpath === state.subpath ? "replaceState" : "pushState";
+  const choices = Object.entries({ ...Object.fromEntries(state.choices), ...changes }).filter(([, value]) => value);
+  Object.assign(state, { subpath, choices: new URLSearchParams(choices) });
+  state.addresses[state.view] =
+    `#/${state.view}${subpath && `/${subpath}`}${choices.length ? `?${state.choices}` : ""}`;
+  history[method](null, "", state.addresses[state.view]);
+  scheduleRender();
 }
 
 /** Render a change that the user did not cause. Large views are refreshed less often, which leaves time for input. */
@@ -102,6 +119,7 @@ function applyReports(reports) {
   if (writes.length) [point.write, point.slow] = [0, 1].map((at) => Math.max(...writes.map((sample) => sample[at])));
   state.reports = reports;
   state.at = point.at;
+  state.receivedAt = Date.now();
   if (Object.keys(point.services).length) state.points.push(point);
   state.points = state.points.filter((sample) => sample.at > state.at - WINDOW_MS);
 }
@@ -131,6 +149,15 @@ function pointsOf(samples) {
 
 /** Return the status report of the node that serves this page. */
 export const localReport = () => state.reports[state.hello?.node];
+
+/**
+ * Return a report's statistics of eventually consistent objects, or undefined if the node has no such classes or data.
+ * @param {Admin.ConsoleStatus} report
+ */
+export const eventualStatsOf = (report) =>
+  report?.routers?.map((router) => router.frontend).find((stats) => "eventual_objects" in stats);
+
+export const hasEventualObjects = () => Object.values(state.reports).some(eventualStatsOf);
 
 export const canModify = () => Boolean(state.hello?.may_change);
 

@@ -1,6 +1,10 @@
 // Formats byte strings for display. The node sends them as strings with one character per byte.
 
-import { make } from "./base.js";
+import { make, memoize } from "./base.js";
+import { indentJson, isJson } from "./exact.js";
+import { choice } from "./state.js";
+import { choiceButton } from "./widgets.js";
+import { bytes, t } from "./words.js";
 
 const toBytes = (text) => Uint8Array.from(text, (character) => character.charCodeAt(0));
 
@@ -24,10 +28,10 @@ export function readable(text) {
 export const encode = (text) => String.fromCharCode(...new TextEncoder().encode(text));
 
 function hex(text) {
-  const bytes = toBytes(text);
+  const data = toBytes(text);
   const lines = [];
-  for (let offset = 0; offset < bytes.length; offset += 16) {
-    const part = [...bytes.slice(offset, offset + 16)];
+  for (let offset = 0; offset < data.length; offset += 16) {
+    const part = [...data.slice(offset, offset + 16)];
     const digits = part.map((byte) => byte.toString(16).padStart(2, "0")).join(" ");
     const ascii = part.map((byte) => (byte >= 32 && byte < 127 ? String.fromCharCode(byte) : "·")).join("");
     lines.push(`${offset.toString(16).padStart(6, "0")}  ${digits.padEnd(47)}  ${ascii}`);
@@ -35,33 +39,38 @@ function hex(text) {
   return lines.join("\n");
 }
 
-const TOKENS = /("(?:[^"\\]|\\.)*"(?=\s*:))|("(?:[^"\\]|\\.)*")|(-?\d[\d.eE+-]*|true|false|null)/g;
-
-function json(text) {
-  let parsed;
-  try {
-    parsed = JSON.stringify(JSON.parse(decode(text)), null, 2);
-  } catch {
-    return null;
-  }
-  const parts = [];
-  let last = 0;
-  for (const match of parsed.matchAll(TOKENS)) {
-    parts.push(
-      parsed.slice(last, match.index),
-      make("span", { className: match[1] ? "key" : match[2] ? "string" : "literal" }, match[0]),
+/** Return valid JSON text with indentation and colors. */
+export const showJson = (text) =>
+  indentJson(text).map((token, index, tokens) => {
+    if (/^[\s{}[\],:]/.test(token)) return token;
+    return make(
+      "span",
+      { className: tokens[index + 1] === ":" ? "key" : token[0] === '"' ? "string" : "literal" },
+      token,
     );
-    last = match.index + match[0].length;
-  }
-  return [...parts, parsed.slice(last)];
-}
+  });
 
-/** Return the available display formats of a value as { name: () => content }, preferred format first. */
-export function formatsOf(text) {
-  const formats = {};
-  const structured = /^\s*[[{]/.test(text) ? json(text) : null;
-  if (structured) formats.json = () => structured;
-  if (decode(text) !== null) formats.text = () => decode(text);
-  formats.hex = () => hex(text);
-  return formats;
+/** Show a value in the format that the user chose. It was cut off if it is shorter than `size_bytes`. */
+export function showValue({ value, size_bytes: size }) {
+  const text = decode(value);
+  const formats = {
+    ...(/^\s*[[{]/.test(value) &&
+      text !== null &&
+      size === value.length &&
+      isJson(text) && { json: () => showJson(text) }),
+    ...(text !== null && { text: () => text }),
+    hex: () => hex(value),
+  };
+  const preferred = text === null || readable(value) === text ? Object.keys(formats)[0] : "hex";
+  const chosen = Object.hasOwn(formats, choice("format")) ? choice("format") : preferred;
+  return [
+    make(
+      "div",
+      { className: "tabs", role: "group", "aria-label": t("data.form") },
+      Object.keys(formats).map((name) => choiceButton(t(`form.${name}`), "format", name, chosen)),
+      make("span", { className: "quiet" }, bytes(size)),
+    ),
+    memoize(make("pre", { className: `value ${chosen}`, tabIndex: 0 }), [value, chosen], formats[chosen]),
+    size > value.length && make("p", { className: "quiet" }, t("data.cut", { size: bytes(value.length) })),
+  ];
 }

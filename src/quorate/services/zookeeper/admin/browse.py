@@ -150,8 +150,8 @@ class ZnodeBrowser:
         shown_value = as_text(value[:MAX_VALUE_BYTES])
         return KeyDetails(as_text(path), len(value), shown_value, metadata, revision=str(mzxid))
 
-    async def delete(self, path: bytes) -> str | None:
-        return await delete(self._create_connection, path)
+    async def delete(self, path: bytes, revision: int) -> str | None:
+        return await delete(self._create_connection, self._store, path, revision)
 
     async def create(self, path: bytes, value: bytes) -> str | None:
         return await create(self._create_connection, self._store, path, value)

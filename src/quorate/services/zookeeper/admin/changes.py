@@ -20,6 +20,7 @@ from quorate.net.wire.zookeeper.protocol import (
     Op,
     SetDataIfZxid,
     read_acl,
+    read_stat,
 )
 from quorate.services.common.browse import HOLDER_CHANGED, KEY_CHANGED, KEY_EXISTS, ChangeInDoubt
 from quorate.services.zookeeper.server.connection import Connection
@@ -82,9 +83,20 @@ class _LoopbackTransport:
     abort = close
 
 
-async def delete(create_connection: Callable[[], Connection], path: bytes) -> str | None:
-    """Delete a znode. Return `None` on success, otherwise the reason."""
-    return await _execute(create_connection, lambda: (Op.DELETE, Delete(path).encode()), {})
+async def delete(
+    create_connection: Callable[[], Connection], store: ZooKeeperStore, path: bytes, mzxid: int
+) -> str | None:
+    """Delete a znode that was last changed at `mzxid`. Return `None` on success, otherwise the reason."""
+
+    def build_request() -> _Write | str:
+        znode = store.tree.get(path)
+        if znode is None or (stat := read_stat(JuteReader(znode.stat))).mzxid != mzxid:
+            return KEY_CHANGED
+        # The version covers a write between this check and the deletion.
+        return Op.DELETE, Delete(path, stat.version).encode()
+
+    reasons = {ErrorCode.BAD_VERSION: KEY_CHANGED, ErrorCode.NO_NODE: KEY_CHANGED}
+    return await _execute(create_connection, build_request, reasons)
 
 
 async def create(

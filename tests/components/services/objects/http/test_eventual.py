@@ -29,6 +29,7 @@ from quorate.services.objects.http.common import CallOptions, RequestToken
 from quorate.services.objects.http.large_tokens import MAX_IN_FLIGHT_PER_CLIENT
 from quorate.services.objects.http.listener import HttpListener
 from quorate.simulation.harness.cluster import node_host
+from tests.support.console import show_and_delete
 from tests.support.objects_cluster import Cell, ObjectsCluster, move
 
 T = TypeVar("T")
@@ -523,7 +524,7 @@ def test_data_browser_lists_finds_shows_and_deletes(healthy: Site) -> None:
         assert [entry.path for entry in (await browser.entries(b"", b"", b"t/show")).entries] == ["cart/shown"]
         details = await browser.item(b"cart/shown")
         assert details is not None and '"tea"' in str(details.value)
-        assert await browser.delete(b"cart/shown") is None
+        assert await show_and_delete(browser, b"cart/shown") is None
         assert await browser.item(b"cart/shown") is None
 
     healthy.cluster.run(0, scenario())

@@ -13,6 +13,7 @@ from quorate.net.wire.zookeeper.jute import JuteReader, pack_buffer
 from quorate.net.wire.zookeeper.protocol import AuthPacket, Op
 from quorate.services.zookeeper.auth.authenticator import AuthPolicy
 from quorate.services.zookeeper.config import ZooKeeperConfig
+from tests.support.console import show_and_delete
 from tests.support.zookeeper.frontend_cluster import FakeEnsemble, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient, sasl_response
 
@@ -134,7 +135,7 @@ def test_requests_that_follow_a_required_authentication_are_served() -> None:
             raw.send_get(4, b"/a")
             raw.uncork()
             assert [(await raw.reply())[::2] for _ in range(3)] == [(2, 0), (3, 0), (4, 0)]
-            assert await cluster.nodes[1].frontend.data_browser().delete(b"/a") is None
+            assert await show_and_delete(cluster.nodes[1].frontend.data_browser(), b"/a") is None
 
     on_simulated_loop(scenario)
 

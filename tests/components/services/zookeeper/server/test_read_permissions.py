@@ -32,6 +32,7 @@ from quorate.net.wire.zookeeper.protocol import (
 )
 from quorate.services.zookeeper.server.child_lists import NAME_BATCH_SIZE
 from quorate.services.zookeeper.server.handlers import LOCAL_HANDLERS, ReplyParts, encode_event
+from tests.support.console import show_and_delete
 from tests.support.zookeeper.frontend_cluster import FakeEnsemble, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient
 
@@ -233,6 +234,6 @@ def test_console_reads_and_deletes_as_superuser() -> None:
             browser = cluster.nodes[1].frontend.data_browser()
             (queue,) = await browser.wait_queues()
             assert [claim.owner for claim in queue.claims] == ["public", "private"]
-            assert await browser.delete(b"/l/lock-0000000001") is None
+            assert await show_and_delete(browser, b"/l/lock-0000000001") is None
 
     on_simulated_loop(scenario)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.protocol import AclEntry, AuthPacket, Create, Op, SetData
-from quorate.services.zookeeper.admin.changes import delete
+from tests.support.console import show_and_delete
 from tests.support.zookeeper.frontend_cluster import FakeEnsemble, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient
 
@@ -28,6 +28,6 @@ def test_writes_use_the_current_identities_and_operators_are_superusers() -> Non
             assert (await raw.call(3, Op.CREATE, Create(b"/private/child", b"").encode()))[0] == 0
             guest = await RawClient.open(node.endpoint)
             assert (await guest.call(1, Op.SET_DATA, SET_PRIVATE.encode()))[0] == ErrorCode.NO_AUTH
-            assert await delete(node.frontend._create_console_connection, b"/private/child") is None
+            assert await show_and_delete(node.frontend.data_browser(), b"/private/child") is None
 
     on_simulated_loop(work)
