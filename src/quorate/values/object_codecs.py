@@ -18,6 +18,7 @@ from typing import Any, Final, get_args, get_origin
 import msgspec
 
 from quorate.values.accepted_types import Use, check_type
+from quorate.values.columns import map_items
 from quorate.values.declared_types import UNDECLARED, DeclaredType, is_record
 from quorate.values.models import stored_type
 from quorate.values.schema import CodecBuilder
@@ -34,6 +35,7 @@ from quorate.values.type_codecs import (
     UnionCodec,
     back_reference,
     encode_marker,
+    register_new,
     sorted_items,
 )
 from quorate.values.zoned_times import format_zoned, is_zoned, parse_zoned
@@ -172,6 +174,11 @@ class SetCodec(TypeCodec):
     def _encode(self, value: Any, seen: SeenObjects) -> Plain:
         reference = back_reference(value, seen) if type(value) is set else None
         return reference or sorted_items(self._item_codec.encode_many(value, None), msgspec.msgpack.encode)
+
+    def _encode_column(self, values: list[Any], seen: SeenObjects) -> list[Plain]:
+        register_new(values, seen if type(values[0]) is set else None)
+        sets = map_items(values, lambda items: [*self._item_codec.encode_many(items, None)])
+        return [sorted_items(items, msgspec.msgpack.encode) for items in sets]
 
     def _decode(self, plain: Plain, decoded: DecodedObjects) -> Any:
         value = self.classes[0](self._item_codec.decode_many(plain, []))

@@ -171,6 +171,9 @@ class Store(Base):
     def missing_price(self) -> int:
         return self.prices["other"]
 
+    def optional_price(self) -> int:
+        return self.prices.get("other", 0)
+
     def use_default_prices(self) -> None:
         self.prices = defaultdict(int, self.prices)
 
@@ -293,6 +296,13 @@ def test_indirect_change_is_stored_and_is_refused_on_a_copy(name: str) -> None:
     with pytest.raises(quorate.InvalidCommand, match="read-only"):
         getattr(copy, name)()
     assert object_type_of(Store).encode_state(copy) == before
+
+
+def test_get_of_a_defaultdict_only_reads(monkeypatch: pytest.MonkeyPatch) -> None:
+    worker = Worker(uses_cache=True)
+    worker.run(Call("use_default_prices", b"{}"))
+    monkeypatch.delattr(ObjectType, "encode_state")
+    assert worker.run(Call("optional_price", b"{}"))[0].value == b"0"
 
 
 def test_failed_call_leaves_no_change() -> None:

@@ -73,6 +73,13 @@ def test_list_that_nested_records_share_is_shared_after_decoding() -> None:
     assert [node.below[0].value for node in decoded] == [-number for number in range(10)]
 
 
+@given(st.lists(st.sets(st.integers() | st.text(max_size=2), max_size=3), min_size=1), st.booleans())
+def test_sets_are_encoded_as_if_one_at_a_time(sets: list[set[int | str]], is_shared: bool) -> None:
+    codec = AttributesCodec({"sets": list[set[int | str]]}, "", builder_class=ObjectCodecBuilder)
+    state = {"sets": sets + sets[:is_shared]}
+    assert outcome(1, codec.encode, state) == outcome(SEQUENTIAL, codec.encode, state)
+
+
 def test_undeclared_attribute_of_one_record_among_many_is_refused() -> None:
     jobs: list[Any] = [Job("wash") for _ in range(10)]
     jobs[6].more = 1

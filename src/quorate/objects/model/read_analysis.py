@@ -20,7 +20,7 @@ import logging
 import math
 import re
 import sys
-from collections import Counter, OrderedDict, deque, namedtuple
+from collections import Counter, OrderedDict, defaultdict, deque, namedtuple
 from collections.abc import Iterable, Iterator
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
@@ -57,8 +57,9 @@ _LEAF_TYPES: Final = SCALAR_TYPES.union(
     (MemberDescriptorType, type(vars(namedtuple("Fields", "first"))["first"])),
 )
 """The types that have no way to change a state."""
-_CONTAINER_TYPES: Final = frozenset({dict, list, set, tuple, frozenset, bytearray, deque, Counter, OrderedDict})
-"""`defaultdict` is absent, because a lookup can add a key to it."""
+_CONTAINER_TYPES: Final = frozenset(
+    {dict, list, set, tuple, frozenset, bytearray, deque, Counter, OrderedDict, defaultdict}
+)
 _LIBRARIES: Final = ("builtins", "abc", "typing", "enum", "msgspec", "pydantic", "quorate.errors", "quorate.objects")
 """The special methods of their base classes only read."""
 _IN_PLACE_METHODS: Final = frozenset(f"__i{name}__" for name in ("add", "sub", "mul", "or", "and", "xor"))
@@ -213,7 +214,8 @@ class _Analysis:
             if base in _LEAF_TYPES:
                 continue
             if base in _CONTAINER_TYPES or _is_from_library(base):
-                if (self._attributes & vars(base).keys()) - _READING_ATTRIBUTES:
+                changing = (self._attributes & vars(base).keys()) - _READING_ATTRIBUTES
+                if changing - {"__missing__"} if base is Counter else changing:
                     raise _MayChange
                 continue
             for name, member in vars(base).items():
@@ -245,7 +247,7 @@ def _is_called_implicitly(cls: type, name: str, member: Any) -> bool:
     if name[-1] != "_" or _UNREACHABLE_METHODS.fullmatch(name) or not inspect.isroutine(member):
         return False
     if not isinstance(function := getattr(member, "__func__", member), FunctionType):
-        return cls.__module__ == "collections"  # such as `defaultdict.__missing__`
+        return cls.__module__ == "collections"
     return _is_user_code(cls, function)
 
 
@@ -296,15 +298,17 @@ def _loaded_names(code: CodeType, end: int, is_constructor: bool = False) -> _Na
         is_new_instance = name == "STORE_ATTR" and is_constructor and (receiver,) == code.co_varnames[:1]
         if is_new_instance or (name == "LOAD_ATTR" and receiver in containers and not argument.startswith("__")):
             pass
-        elif _is_in_place(instruction) and _stored_variables(following) & sums:
+        elif _is_in_place(instruction) and instruction.argrepr != "%=" and _stored_variables(following) & sums:
             attributes |= _IN_PLACE_METHODS  # `__radd__` may have put a record into the variable.
         elif not _READING_INSTRUCTIONS.fullmatch(name) or _is_in_place(instruction):
             return None
+        elif name == "BINARY_OP" and instruction.argrepr in ("[]", "%"):
+            attributes.add("__missing__")  # It adds a key to a `defaultdict`.
         elif name == "LOAD_GLOBAL":
             global_names.add(argument)
         elif name.startswith(("LOAD_ATTR", "LOAD_SUPER")):
             if not (is_constructor and argument == "__init__"):
-                if argument.startswith(("__", "format")):  # Both can reach attributes by other names.
+                if argument.startswith(("__", "format", "translate")):  # They reach attributes or items by other names.
                     return None
                 attributes.add(argument)
         elif isinstance(argument, CodeType):  # a lambda or a comprehension
