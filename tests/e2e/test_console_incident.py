@@ -162,6 +162,9 @@ def test_objects_page_makes_exact_calls_once(make_cluster: MakeCluster, page: Pa
     add.get_by_role("textbox", name="key").fill(key)
     add.get_by_role("button").dblclick(delay=100)
     expect(row).to_contain_text(str(LARGE))
+    add.get_by_role("button").hover()
+    page.mouse.down(click_count=2)  # The second click of a double click can also follow the response.
+    page.mouse.up(click_count=2)
     command, environment = page.locator("#request").inner_text(), {**os.environ, "no_proxy": "*"}
     subprocess.run(["sh", "-c", command], check=True, capture_output=True, env=environment, timeout=READY_TIMEOUT_S)
     expect(row).to_contain_text(str(2 * LARGE))
