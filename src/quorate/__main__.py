@@ -4,10 +4,13 @@ import gc
 import sys
 
 CLIENT_COMMANDS = frozenset(
-    {"get", "put", "delete", "ls", "watch", "config", "lock", "unlock", "elect", "queue"}
+    {"get", "put", "delete", "ls", "config", "unlock", "queue"}
     | {"status", "member", "leader", "service", "shard", "object", "task", "auth", "export", "import"}
 )
-"""Commands that run neither a server nor the user's code, which may rely on the side effects of an import."""
+"""Commands that run neither a server nor the user's code, which may rely on the side effects of an import.
+
+`lock`, `elect` and `watch` are absent: they may run so long that their installation is replaced before a lazy import.
+"""
 CLIENT_GC_THRESHOLD = 100_000
 """More objects than the imports of a client command create. A collection among them would free almost nothing."""
 

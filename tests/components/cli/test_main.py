@@ -95,10 +95,11 @@ def test_commands_import_only_what_they_need() -> None:
     assert result.stdout == "False\n[]\n"
 
 
-def test_only_commands_without_user_code_import_lazily() -> None:
+def test_only_short_commands_without_user_code_import_lazily() -> None:
     assert {*COMMANDS} > CLIENT_COMMANDS
     assert all(is_client_command(line.split()) for line in ("", "--version", "get key", "serve --help"))
     assert not any(is_client_command(line.split()) for line in ("worker jobs", "serve app.py", "-- worker jobs"))
+    assert CLIENT_COMMANDS.isdisjoint({"lock", "elect", "watch"})
 
 
 @pytest.mark.integration

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import weakref
 from collections import deque
 from contextlib import suppress
 from typing import Self
@@ -167,6 +168,7 @@ class Watch(SyncWrapper[AsyncWatch]):
     def __init__(self, wrapped: AsyncWatch, portal: Portal) -> None:
         super().__init__(wrapped, portal)
         self._changes = ReadAhead(wrapped, portal)
+        weakref.finalize(self, portal.call_soon, self._changes.stop_reading).atexit = False
 
     def __enter__(self) -> Self:
         self._open()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import itertools
 import threading
 from collections.abc import AsyncIterator, Iterator
@@ -145,3 +146,17 @@ def test_cached_results_need_no_thread_switch(address: str, monkeypatch: pytest.
             assert service.pick().address == "a:1"
             assert transaction.get("cached/missing") is None
             assert (entry := transaction.get("cached/written")) is not None and entry.text == "value"
+
+
+def test_abandoned_watch_stops_reading() -> None:
+    async def count_readers() -> int:
+        return sum("_read_batch" in repr(task.get_coro()) for task in asyncio.all_tasks())
+
+    with quorate.Server() as server, quorate.Client(server.address) as client:
+        revision = client.put("key", "value")
+        watch = client.watch("key", revision=revision)
+        assert next(watch).revision == revision
+        del watch
+        gc.collect()
+        client.get("key")  # The loop has then run the cancellation.
+        assert client._portal.run(count_readers()) == 0
