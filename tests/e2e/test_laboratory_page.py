@@ -332,6 +332,13 @@ def test_result_of_an_action_is_scrolled_into_view(page: Page) -> None:
     expect(page.get_by_role("alert").filter(has_text="Violation")).to_be_in_viewport(ratio=0.99)
 
 
+def test_double_click_in_a_menu_does_not_press_the_button_below_it(page: Page) -> None:
+    click(page, "Read from node 2")
+    page.get_by_role("button", name="Session").dblclick()
+    press(page, "ArrowRight")
+    assert page.url.endswith("actions=read:2:session,step")
+
+
 def test_focus_moves_on_when_its_control_disappears(page: Page) -> None:
     paste(page, "nodes=3&actions=hold-timers,timeout:1")
     page.get_by_role("button", name="1 → 2").press("Enter")

@@ -189,6 +189,20 @@ def test_home_page_keeps_the_run_in_its_address_and_shows_a_violation(page: Page
     expect(violation).to_be_visible()
 
 
+def test_back_and_forward_on_the_home_page_show_the_earlier_runs_after_a_reload(page: Page, site_url: str) -> None:
+    page.goto(site_url)
+    frame = page.frame_locator(".laboratory")
+    for story in ("ZAB", "Paxos"):
+        frame.get_by_role("link", name=story).click()
+        frame.get_by_role("button", name="Next").click()
+    page.reload()
+    expect(frame.get_by_text("2 / 10")).to_be_visible()
+    for by, story, link in ((-1, "ZAB", "zab"), (-1, "Raft", ""), (1, "ZAB", "zab"), (1, "Paxos", "paxos")):
+        page.evaluate("by => history.go(by)", by)
+        expect(frame.get_by_role("link", name=story)).to_have_attribute("aria-current", "page")
+        expect(page).to_have_url(f"{site_url}#story={link}&at=2" if link else f"{site_url}#")
+
+
 def test_laboratory_follows_the_theme_and_links_home_and_to_the_lesson(page: Page, site_url: str) -> None:
     page.goto(site_url)
     root = page.frame_locator(".laboratory").locator("html")

@@ -4,7 +4,7 @@ import { withStorage } from "./preferences.js";
 
 /** The window whose address the reader sees. It is the site's home page if that embeds the laboratory. */
 export const host = frameElement?.matches(".laboratory") ? parent : window;
-const windows = [...new Set([window, host])];
+const windows = [...new Set([host, window])];
 
 // Safari allows 100 changes of addresses in 30 seconds, so steps beyond a burst are written late.
 const BURST = 30 / windows.length;
@@ -29,13 +29,30 @@ export function setLink(link, { isNewEntry = false, mayDelay = false } = {}) {
   timer = null;
   recentChanges += 1;
   setTimeout(() => (recentChanges -= 1), WINDOW_MS);
-  // The home page keeps its history short.
-  const method = isNewEntry && host === window ? "pushState" : "replaceState";
   try {
-    for (const each of windows) each.history[method](null, "", new URL(`#${link}`, each.location.href));
+    for (const each of windows) {
+      const method = isNewEntry && each === host ? "pushState" : "replaceState";
+      each.history[method](null, "", new URL(`#${link}`, each.location.href));
+    }
   } catch {
     timer = setTimeout(() => setLink(delayedLink), DELAY_MS);
   }
+}
+
+/** Call `navigate` when the reader follows a link, edits the address, or goes back or forward. */
+export function followAddress(navigate) {
+  // The event is queued, so a step of the previous run may have replaced the address meanwhile.
+  host.addEventListener("hashchange", ({ newURL }) => {
+    const link = new URL(newURL).hash.slice(1);
+    if (host === window || link === "" || link.includes("=")) navigate(link, { isNewEntry: false });
+  });
+  // A link must not add a history entry to a frame, because a browser mixes those up after a reload.
+  addEventListener("click", (event) => {
+    const link = /** @type {Element} */ (event.target).closest("a[href^='#']")?.getAttribute("href").slice(1);
+    if (host === window || link === undefined || event.ctrlKey || event.metaKey || event.shiftKey) return;
+    event.preventDefault();
+    navigate(link, { isNewEntry: link !== currentLink() });
+  });
 }
 
 /** Save `current()` when the reader leaves. Return the value that was saved at this address in this tab, if any. */

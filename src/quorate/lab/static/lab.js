@@ -1,7 +1,7 @@
 // The laboratory's entry point: opens a story or the full controls, draws the latter, and handles their keyboard.
 
 import "./focus.js";
-import { currentLink, host, setLink } from "./address.js";
+import { followAddress, host, setLink } from "./address.js";
 import { $, make, update } from "./base.js";
 import {
   button,
@@ -75,6 +75,7 @@ const transcript = new globalThis.QuoratePlayer.Transcript({ seek, isOpen: match
 const lastInputs = new Map();
 let runs = [];
 let copyLabel = "copy";
+let clicked = null;
 
 /**
  * Return whether a part of the page is out of date. Drawing it in every step would disturb open menus and animations.
@@ -273,6 +274,17 @@ function navigate(link, { isNewEntry = true } = {}) {
   route(link);
 }
 
+/** Ignore the rest of a double click if its first click closed a menu or scrolled, and so exposed another control. */
+function ignoreStrayClick(event) {
+  const control = event.target.closest("a, button, summary, [role=button]");
+  // A touch screen also counts quick taps on adjacent controls as a double click, so require less than 10 px.
+  const isRepeat = event.detail > 1 && clicked && Math.hypot(event.x - clicked.x, event.y - clicked.y) < 10;
+  if (!isRepeat) clicked = { control, x: event.x, y: event.y };
+  if (control === clicked.control) return;
+  event.preventDefault();
+  event.stopPropagation();
+}
+
 function followSiteTheme() {
   document.documentElement.dataset.scheme = host.document.body.dataset.mdColorScheme === "slate" ? "dark" : "light";
 }
@@ -287,10 +299,9 @@ controls.listen(window, {
   isReady: () => Boolean(state.view),
   onShortcut: () => $("menu").hidePopover(),
 });
-// The event is queued, so a step of the previous run may have replaced the address meanwhile.
-addEventListener("hashchange", ({ newURL }) => navigate(new URL(newURL).hash.slice(1), { isNewEntry: false }));
+followAddress(navigate);
+addEventListener("click", ignoreStrayClick, { capture: true });
 if (host !== window) {
-  host.addEventListener("hashchange", () => host.location.hash.includes("=") && navigate(currentLink()));
   new MutationObserver(followSiteTheme).observe(host.document.body, { attributes: true });
   followSiteTheme();
 }

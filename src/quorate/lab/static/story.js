@@ -1,6 +1,6 @@
 // The first screen: plays the stories of lab/stories.py from their JSON files, so it needs no Python.
 
-import { keepOverReload } from "./address.js";
+import { host, keepOverReload } from "./address.js";
 import { $, make, update } from "./base.js";
 import { button, say } from "./panels.js";
 import { language, t } from "./words.js";
@@ -76,7 +76,8 @@ export function closeStory() {
 }
 
 function goTo(at) {
-  if (at !== position.at && milestones()[at - 1]) navigate(storyLink(position.name, at));
+  const isNewEntry = host === window; // The home page keeps its history short.
+  if (at !== position.at && milestones()[at - 1]) navigate(storyLink(position.name, at), { isNewEntry });
 }
 
 const back = () => goTo(position.at - 1);
