@@ -181,6 +181,19 @@ def test_history_names_a_previous_leader_that_a_new_node_never_saw(operator: Pag
     ]
 
 
+def test_history_reports_only_what_the_nodes_know(operator: Page) -> None:
+    elected = partial(ClusterEvent, kind="leader_elected", service="etcd", node=1, term=2, previous_leader=0)
+    waited = elected(50_000, reason="leader_timed_out", duration_ms=44_000)
+    assert describe_history(operator, {"1": [waited]}) == [
+        "Node 1 became leader of etcd: node 0 timed out or transferred leadership. No leader for 44 sec"
+    ]
+    stalled = elected(49_999, reason="stepped_down", duration_ms=87)
+    cut_off = elected(90_000, reason="leader_disconnected", duration_ms=89_000)
+    assert describe_history(operator, {"0": [stalled], "1": [waited], "2": [cut_off]}) == [
+        "Node 1 became leader of etcd: node 0 disconnected. No leader for 44 sec"
+    ]
+
+
 def test_history_lists_each_outage_once(operator: Page) -> None:
     lost, back = (partial(ClusterEvent, kind=kind, node=2) for kind in ("peer_disconnected", "peer_connected"))
     assert describe_history(operator, {"0": [lost(1)], "1": [lost(9_000)]}) == ["Node 2 disconnected"]

@@ -116,6 +116,14 @@ def test_data_is_current_and_exact_and_keeps_its_address(make_cluster: MakeClust
         confirm(page, "Delete key", "was changed")
         assert client.get("other") is not None
 
+        notice, deletions = page.get_by_role("alert").get_by_text("may still be applied"), list[Route]()
+        page.route("**/delete", lambda route: deletions.append(route))
+        page.get_by_role("button", name="Delete").click()
+        confirm(page, "Delete key")
+        expect(notice).to_be_visible()
+        deletions[0].continue_()
+        expect(notice).to_have_count(0)
+
     expect(page.get_by_role("timer")).to_contain_text("Read from node 0")
     node.kill()
     expect(page.get_by_role("timer")).to_contain_text("Possibly outdated")
@@ -283,6 +291,12 @@ def test_operator_moves_shard_leaders_and_sees_a_lost_quorum(
         expect(page.get_by_role("heading", level=1).first).to_have_text("No quorum for consul and objects")
     expect(page.get_by_role("cell", name="Last known: alive").first).to_be_visible()
     expect(page.get_by_role("cell", name="alive", exact=True)).to_have_count(0)
+    page.get_by_role("link", name="Cluster", exact=True).click()
+    expect(page.locator(".strip i:last-child")).to_have_count(3)
+    for latest in page.locator(".strip i:last-child").all():
+        expect(latest).to_have_attribute("title", re.compile(r"No leader for [\d.]+ (sec|min)"))
+    expect(page.get_by_role("definition").filter(has_text="in sync")).to_have_count(0)
+    page.get_by_role("link", name="Agents", exact=True).click()
     assert_usable_on_phone(page)
     page.goto(f"http://{outsider.config.listen['objects']}/")
     page.get_by_role("alert").filter(has_text="No quorum:").first.wait_for()

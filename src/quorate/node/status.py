@@ -277,13 +277,15 @@ class StatusReporter:
             ms for group in self._group_manager.sorted_groups() for ms in group.proposals.take_latencies_ms()
         )
         count = len(latencies_ms)
+        status, since_ms = self.status(), self._monitor.event_log.leaderless_since_ms
         return ConsoleStatus(
-            **asdict(self.status()),
+            **asdict(status),
             at_ms=self._environment.wall_ms(),
             syncs=fsyncs.count,
             sync_s=fsyncs.sum_s,
             writes_ms=(latencies_ms[count // 2], latencies_ms[count * 99 // 100]) if count else None,
             cpu_s=time.process_time() if self._environment.process_id else 0.0,
+            leaderless_since_ms={group.name: since_ms[group.name] for group in status.groups if group.name in since_ms},
         )
 
 

@@ -604,6 +604,8 @@ class ConsoleStatus(NodeStatus, frozen=True, kw_only=True):
     writes_ms: tuple[float, float] | None
     """The median and the 99th percentile of the write latencies since the last report, or None without writes."""
     cpu_s: float
+    leaderless_since_ms: Mapping[str, int] = {}
+    """Maps the name of each group that has no leader to the Unix time at which this node noticed that."""
 
 
 class Diagnostics(msgspec.Struct, frozen=True):

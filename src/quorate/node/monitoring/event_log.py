@@ -53,7 +53,7 @@ REASON_LEADER_STOPPED: Final = "leader_stopped"
 REASON_LEADER_DISCONNECTED: Final = "leader_disconnected"
 """The connection to the previous leader was lost."""
 REASON_LEADER_TIMED_OUT: Final = "leader_timed_out"
-"""This node saw neither a shutdown nor a lost connection, so it assumes that the previous leader timed out."""
+"""This node saw neither a shutdown nor a lost connection, so the leader timed out or transferred its role."""
 
 
 class ClusterEvent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
@@ -97,7 +97,7 @@ class EventLog:
         self._listeners: list[Callable[[], None]] = []
         self._leaders: dict[str, tuple[NodeId, int]] = {}
         """The last known leader and its term, by service."""
-        self._leaderless_since_ms: dict[str, int] = {}
+        self.leaderless_since_ms: dict[str, int] = {}
         self._absent_peers: dict[NodeId, str] = {}
         """Maps each absent peer to `REASON_LEADER_DISCONNECTED` or `REASON_LEADER_STOPPED`, in case it was a leader."""
         self._members: dict[NodeId, bool] = {}
@@ -164,16 +164,16 @@ class EventLog:
         """Record an event if the group has a new leader or term, including how long it had no leader."""
         previous = self._leaders.get(service)
         if after.leader is None:
-            self._leaderless_since_ms.setdefault(service, self._wall_ms())
+            self.leaderless_since_ms.setdefault(service, self._wall_ms())
         elif previous != (after.leader, after.term):
             self._leaders[service] = after.leader, after.term
-            since_ms = self._leaderless_since_ms.pop(service, None)
+            since_ms = self.leaderless_since_ms.pop(service, None)
             leaderless_ms = 0 if since_ms is None or previous is None else self._wall_ms() - since_ms
             previous_leader = NO_NODE if previous is None else previous[0]
             reason = self._leader_change_reason(previous_leader, after.leader, this_node)
             self.record(EVENT_LEADER_ELECTED, service, after.leader, after.term, previous_leader, reason, leaderless_ms)
         else:
-            self._leaderless_since_ms.pop(service, None)
+            self.leaderless_since_ms.pop(service, None)
 
     def _leader_change_reason(self, previous_leader: NodeId, leader: NodeId, this_node: NodeId) -> str:
         if previous_leader == NO_NODE:

@@ -250,6 +250,7 @@ function card(member) {
     .filter((point) => point.at >= plotStart())
     .map((point) => [point.at, point.nodes[member.node] ?? 0]);
   const lag = report ? lagOf(report) : 0;
+  const isLagKnown = report?.groups.every((group) => leaderOf(nameOf(group))); // an unreachable node may be ahead
   const schemas = schemasOf(report);
   const clients = report && serversOf(report).reduce((sum, server) => sum + (server.frontend.connections ?? 0), 0);
   return make(
@@ -276,7 +277,7 @@ function card(member) {
         metric(t("clients"), number(clients)),
         metric(
           t("behind"),
-          lag > MAX_LAG_ENTRIES ? t("entries", { count: lag }) : t("in-step"),
+          lag > MAX_LAG_ENTRIES ? t("entries", { count: lag }) : isLagKnown ? t("in-step") : "–",
           lag > MAX_LAG_ENTRIES ? "warn" : "",
         ),
         metric(t("disk"), duration(report.wal_fsync_ms), report.wal_fsync_ms > 10 ? "warn" : ""),
@@ -417,6 +418,7 @@ function timeline() {
   const offset = (at) => `${(((Math.max(at, from) - from) / (state.at - from)) * 100).toFixed(2)}%`;
   const width = (start, end) => `${(((end - Math.max(start, from)) / (state.at - from)) * 100).toFixed(2)}%`;
   const newest = all.toReversed();
+  const leaderless = services().flatMap(leaderlessGroups);
   return make(
     "section",
     { className: "card past" },
@@ -435,7 +437,7 @@ function timeline() {
             make(
               "div",
               {},
-              leaderPeriods(service, all)
+              leaderPeriods(service, all, leaderless.includes(service))
                 .filter((period) => period.until > from)
                 .map((period) =>
                   make(
@@ -493,16 +495,16 @@ export function showCluster() {
       plot(
         "rate",
         t("plot.rate"),
-        services().map((service, at) => line(service, `s${at}`, (point) => point.services[service] ?? 0)),
+        services().map((service, at) => line(service, `n${at % 7}`, (point) => point.services[service] ?? 0)),
         { ...timeRange, show: (value) => number(Math.round(value)), least: 10 },
       ),
       plot(
         "time",
         t("plot.time"),
         [
-          line(t("plot.median"), "s0", (point) => point.write),
-          line(t("plot.slow"), "s1", (point) => point.slow),
-          line(t("plot.sync"), "s2", (point) => point.sync),
+          line(t("plot.median"), "n0", (point) => point.write),
+          line(t("plot.slow"), "n1", (point) => point.slow),
+          line(t("plot.sync"), "n2", (point) => point.sync),
         ],
         { ...timeRange, show: ms },
       ),

@@ -4,6 +4,7 @@ import { showAgents } from "./agents.js";
 import { $, ignoreRepeatedInput, make, update } from "./base.js";
 import { quorumHeadline, showCluster } from "./cluster.js";
 import { showData } from "./data.js";
+import { inFlightNotice } from "./dialogs.js";
 import { showEventual } from "./eventual.js";
 import { shellCommand } from "./exact.js";
 import { showWithAge } from "./fresh.js";
@@ -142,7 +143,7 @@ function loginForm() {
 function render() {
   document.title = state.hello ? `${t(`view.${state.view}`)} · ${state.hello.cluster}` : "Quorate";
   update($("top"), header());
-  update($("alert"), connectionAlert());
+  update($("alert"), [connectionAlert(), inFlightNotice()].flat());
   document.body.classList.toggle("gone", state.isDisconnected);
   if (state.needsLogin) update($("main"), loginForm());
   else if (state.hello && localReport())

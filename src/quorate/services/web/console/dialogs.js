@@ -4,6 +4,7 @@
 import { $, make } from "./base.js";
 import { refresh } from "./fresh.js";
 import { request } from "./node.js";
+import { scheduleRender } from "./state.js";
 import { button } from "./widgets.js";
 import { t } from "./words.js";
 
@@ -17,8 +18,12 @@ export function send(path, body) {
     refresh();
   };
   if (!inFlight.has(key)) inFlight.set(key, request(path, { body, right: "change" }).finally(finish));
+  scheduleRender();
   return inFlight.get(key);
 }
+
+/** Return the notice that a change is in flight, if one is. During an outage, it can wait long and then be applied. */
+export const inFlightNotice = () => (inFlight.size ? [make("p", { className: "in-flight" }, t("in-flight"))] : []);
 
 function openDialog(...content) {
   const dialog = /** @type {HTMLDialogElement} */ ($("dialog"));

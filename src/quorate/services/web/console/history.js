@@ -45,13 +45,15 @@ export function mergedEvents() {
       if (!existing) {
         electionsByTerm.set(key, event);
         merged.push(event);
-      } else if (REASON_PRIORITY.indexOf(event.reason) < REASON_PRIORITY.indexOf(existing.reason)) {
-        Object.assign(existing, {
-          reason: event.reason,
-          previous_leader: event.previous_leader,
-          duration_ms: Math.max(existing.duration_ms ?? 0, event.duration_ms ?? 0),
-        });
+        continue;
       }
+      if (REASON_PRIORITY.indexOf(event.reason) < REASON_PRIORITY.indexOf(existing.reason))
+        Object.assign(existing, { reason: event.reason, previous_leader: event.previous_leader });
+      // A node that was stalled misses the start of an outage. One that hears of the election late was cut off, and
+      // its time without a leader says nothing about the others.
+      const delayMs = event.at_ms - existing.at_ms;
+      if (delayMs < DUPLICATE_WINDOW_MS)
+        existing.duration_ms = Math.max(existing.duration_ms ?? 0, (event.duration_ms ?? 0) - delayMs);
       continue;
     }
     const repeats = (other, windowMs) =>
@@ -69,8 +71,11 @@ export function mergedEvents() {
   return merged;
 }
 
-/** Return a service's leadership periods as [{ node, from, until }]. `node` is null for a period without a leader. */
-export function leaderPeriods(service, all) {
+/**
+ * Return a service's leadership periods as [{ node, from, until }]. `node` is null for a period without a leader.
+ * The last period is such a one if the service `isLeaderless` now.
+ */
+export function leaderPeriods(service, all, isLeaderless) {
   // Until the first reshard, shard 0 has the name of its service.
   const elections = all.filter(
     (event) => event.kind === "leader_elected" && [event.service, `${event.service}/0`].includes(service),
@@ -87,6 +92,15 @@ export function leaderPeriods(service, all) {
       from: event.at_ms,
       until: index === elections.length - 1 ? state.at : event.at_ms,
     });
+  }
+  if (isLeaderless) {
+    const last = periods.at(-1);
+    const noticed = Object.values(state.reports).flatMap((report) => report.leaderless_since_ms?.[service] ?? []);
+    // If no reachable node has a replica, the latest loss of a node is the only evidence.
+    const lostAt = all.findLast(({ kind }) => ["peer_disconnected", "peer_stopping"].includes(kind))?.at_ms;
+    const from = Math.max(last?.from ?? 0, noticed.length ? Math.min(...noticed) : (lostAt ?? state.at));
+    if (last) last.until = from;
+    periods.push({ node: null, from, until: state.at });
   }
   return periods;
 }
