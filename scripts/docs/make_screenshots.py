@@ -39,7 +39,7 @@ from quorate.lab.server import LabServer
 
 OUTPUT_DIR = Path(__file__).parents[2] / "docs" / "images"
 CHROMIUM = "/usr/bin/chromium"
-PORTS = {"zookeeper": 12181, "etcd": 12379, "consul": 18500, "dns": 18600}
+PORTS = {"zookeeper": 12181, "etcd": 12379, "consul": 18500, "dns": 18600, "admin": 14181}
 VIEWPORT_SIZE = (1180, 1200)
 SCREENSHOTS: dict[str, dict[str, Any]] = {
     "cluster": {"view": "cluster"},
@@ -57,23 +57,21 @@ LOAD_DURATION_S = 40.0
 
 
 @contextlib.contextmanager
-def running_cluster(directory: Path) -> Iterator[tuple[str, int]]:
-    """Run a local cluster, and yield the console URL and the leader's process ID."""
+def running_cluster(directory: Path) -> Iterator[int]:
+    """Run a local cluster, and yield the leader's process ID."""
     options = [text for name, port in PORTS.items() for text in (f"--{name}-port", str(port))]
     output = directory / "up.txt"
-    output.touch(0o600)  # The login link is not printed to a file that other users can read.
     with output.open("w") as file:
-        command = [sys.executable, "-m", "quorate", "up", "--data", str(directory / "shop"), *options]
+        command = [sys.executable, "-m", "quorate", "up", "--data", str(directory / "quorate-data"), *options]
         process = subprocess.Popen(command, stdout=file, stderr=file)
     try:
         while "Ctrl-C" not in (output_text := output.read_text()):
             if process.poll() is not None:
                 sys.exit(f"the cluster did not start:\n{output_text}")
             time.sleep(0.1)
-        url = re.search(r"http\S+#\S+", output_text)
         leader = re.search(r"^\d +lead.*? (\d+) +\d", output_text, re.MULTILINE)
-        assert url is not None and leader is not None
-        yield url[0], int(leader[1])
+        assert leader is not None
+        yield int(leader[1])
     finally:
         process.send_signal(signal.SIGINT)
         process.wait()
@@ -306,13 +304,16 @@ async def record_laboratory(directory: Path) -> None:
 async def run(names: list[str], directory: Path, load_s: float) -> None:
     with (
         tempfile.TemporaryDirectory(prefix="quorate-pictures-") as temp_dir,
-        running_cluster(Path(temp_dir)) as (url, leader),
+        running_cluster(Path(temp_dir)) as leader,
     ):
         async with running_clients():
             await asyncio.sleep(load_s / 2)
             os.kill(leader, signal.SIGKILL)
             await asyncio.sleep(load_s / 2)
-            await take_screenshots(url, names, directory)
+            # A link is valid only until its node restarts, so it is created after the kill.
+            command = [sys.executable, "-m", "quorate", "console", "--endpoint", f"127.0.0.1:{PORTS['admin']}"]
+            url = await asyncio.to_thread(subprocess.check_output, command, cwd=temp_dir, text=True)
+            await take_screenshots(url.strip(), names, directory)
 
 
 def main() -> None:
