@@ -158,6 +158,22 @@ def test_charts_have_a_time_axis(operator: Page) -> None:
     expect(operator.locator(".plot .time-axis")).to_have_text([re.compile(r"^(\d\d:\d\d:(00|15|30|45)){2,5}$")] * 2)
 
 
+def test_each_service_has_a_colour_in_the_chart(operator: Page) -> None:
+    script = """async () => {
+        const [{ state, localReport }, view] = await Promise.all([import("/-/state.js"), import("/-/cluster.js")]);
+        const { reports } = state, real = localReport();
+        const groups = [..."abcd"].map((name) => ({ ...real.groups[0], name, service: name }));
+        state.reports = { [state.hello.node]: { ...real, groups } };
+        const plots = document.body.appendChild(view.showCluster().find((each) => each?.className === "plots"));
+        state.reports = reports;
+        const legends = [...plots.querySelectorAll("[data-key=rate] .legend")];
+        const colours = legends.map((legend) => getComputedStyle(legend).getPropertyValue("--color"));
+        plots.remove();
+        return colours;
+    }"""
+    assert len({*operator.evaluate(script)} - {""}) == 4
+
+
 def describe_history(page: Page, events: dict[str, list[ClusterEvent]]) -> Any:
     """Return the console's sentences for the events that each node has observed, oldest first."""
     script = """async (events) => {

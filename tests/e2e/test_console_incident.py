@@ -121,6 +121,7 @@ def test_data_is_current_and_exact_and_keeps_its_address(make_cluster: MakeClust
         page.get_by_role("button", name="Delete").click()
         confirm(page, "Delete key")
         expect(notice).to_be_visible()
+        eventually(lambda: page.title() and deletions, "the request is held")  # A call lets Playwright run the handler.
         deletions[0].continue_()
         expect(notice).to_have_count(0)
 
