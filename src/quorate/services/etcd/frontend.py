@@ -345,7 +345,8 @@ class EtcdFrontend:
     def tick(self, now_ms: int) -> None:
         was_awaiting_users, self._is_awaiting_users = self._is_awaiting_users, self._awaits_users()
         if self._is_awaiting_users and not was_awaiting_users:
-            self._config.connections.evict_all()  # Without authentication, their open streams could use every key.
+            # Without authentication, open streams could use every key. The response to `AuthDisable` is flushed first.
+            asyncio.get_running_loop().call_soon(self._config.connections.evict_all)
         self._authenticator.tick(now_ms)
         self._write_queue.tick(now_ms)
         self._read_queue.tick(now_ms)
