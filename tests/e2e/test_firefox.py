@@ -46,6 +46,8 @@ def test_laboratory_plays_a_story_and_keeps_an_action_over_a_reload(window: Fire
         window.wait_for_text("A client writes x=1")
         window.click("link", "Full controls")
         window.click("button", "Step")
+        # The result scrolls the page, which would move the next button while the driver aims at it.
+        window.wait_for_text(Laboratory().view("story=raft&at=2", "step").digest)
         window.click("button", "Crash node 1")
         window.reload()
         window.wait_for_text(Laboratory().view("story=raft&at=2", "step,crash:1").digest)

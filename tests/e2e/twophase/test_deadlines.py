@@ -25,6 +25,7 @@ from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
 from tests.support.e2e.sql_shop import NAMES, TIMEOUT_S, Shop, insert_everywhere, with_async_drivers
 from tests.support.etcd.servers import Quorate
+from tests.support.process_state import process_state
 
 DEADLINE_S = scaled(1)
 STEPS = ("checkout", "statement", "prepare")
@@ -35,6 +36,9 @@ def hung(*servers: DatabaseServer) -> Iterator[None]:
     try:
         for server in servers:
             server.send_signal(signal.SIGSTOP)
+        # A signal reaches the threads of a server one by one, and the others could still answer a request.
+        threads = [thread.name for server in servers for thread in Path(f"/proc/{server.pid}/task").glob("*")]
+        eventually(lambda: all(process_state(each) in ("T", "Z", "gone") for each in threads), "the servers stop")
         yield
     finally:
         for server in servers:
