@@ -14,7 +14,8 @@ from google.protobuf.message import Message
 
 from quorate.common.security.principal import Principal
 from quorate.net.wire.admin import GroupStatus
-from quorate.services.api import ClusterChangeError, FrontendConfig, Member, Membership, MembershipChanges
+from quorate.services.api import FrontendConfig
+from quorate.services.cluster_admin import ClusterChangeError, Member, Membership, MembershipChanges
 from quorate.services.common.quota import StorageQuota
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.frontend import EtcdFrontend
@@ -33,7 +34,7 @@ CLUSTER_ID = "0123456789abcdef"
 
 
 class FakeClusterAdmin:
-    """A fake `quorate.services.api.ClusterAdmin` for one node that applies every change immediately."""
+    """A fake `quorate.services.cluster_admin.ClusterAdmin` for one node that applies every change immediately."""
 
     def __init__(self, cluster: FrontendCluster, node_id: int) -> None:
         self._cluster = cluster

@@ -21,7 +21,7 @@ from quorate.node.config.address import parse_address, unreachable_reason
 from quorate.node.config.protocols import fixed_membership_reason
 from quorate.node.membership.peer_admission import PeerAdmission
 from quorate.node.membership.peer_status import PeerTracker
-from quorate.services.api import ClusterChangeError, ClusterErrorCode, MembershipChanges
+from quorate.services.cluster_admin import ClusterChangeError, ClusterErrorCode, MembershipChanges
 from quorate.services.membership.commands import Add, BindIncarnation, IncrementVersion, Promote, Remove, VersionReached
 from quorate.services.membership.frontend import ChangeRejectedError, ClusterFrontend, OutcomeUnknownError
 from quorate.services.membership.safety_check import assess_change, simulate_change

@@ -29,7 +29,7 @@ from quorate.node.membership.peer_status import PeerTracker
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.security.authorizer import Authorizer
 from quorate.node.storage.snapshotter import Snapshotter
-from quorate.services.api import ClusterChangeError, ClusterErrorCode, Member, Membership, MembershipChanges
+from quorate.services.cluster_admin import ClusterChangeError, ClusterErrorCode, Member, Membership, MembershipChanges
 from quorate.services.membership.addresses import normalize_address
 from quorate.services.membership.commands import Add, Promote, Remove, UpdateAddresses
 from quorate.services.membership.frontend import ChangeRejectedError, ClusterFrontend, OutcomeUnknownError
@@ -48,7 +48,7 @@ _log = logging.getLogger(__name__)
 class ClusterApi:
     """Performs membership changes and leadership transfers that arrive on a client port, such as etcd's MemberAdd.
 
-    This class implements `quorate.services.api.ClusterAdmin`, which documents the methods.
+    This class implements `quorate.services.cluster_admin.ClusterAdmin`, which documents the methods.
     """
 
     def __init__(

@@ -59,7 +59,8 @@ from quorate.node.sharding.hosted_router import HostedRouter
 from quorate.node.sharding.local_log import HostedLocalLog
 from quorate.node.sharding.operations import ShardOperations
 from quorate.node.storage.snapshotter import SnapshotError, Snapshotter
-from quorate.services.api import ClusterChangeError, OutboundResumer
+from quorate.services.api import OutboundResumer
+from quorate.services.cluster_admin import ClusterChangeError
 from quorate.services.membership.commands import NO_NODE, Add, Promote, Remove
 from quorate.services.membership.frontend import ChangeRejectedError, ClusterFrontend, OutcomeUnknownError
 from quorate.services.membership.safety_check import ChangeAssessment, Transfer, assess_change

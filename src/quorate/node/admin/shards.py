@@ -32,7 +32,7 @@ from quorate.node.sharding.decisions import shards_to_repair, unavailable_reason
 from quorate.node.sharding.description import describe_placement
 from quorate.node.sharding.hosted_router import HostedRouter
 from quorate.node.sharding.operations import SHARDED_SERVICE, START_TIMEOUT_S, ShardOperations
-from quorate.services.api import ClusterChangeError, ClusterErrorCode
+from quorate.services.cluster_admin import ClusterChangeError, ClusterErrorCode
 from quorate.services.common.shard_map import MoveObstacle
 from quorate.services.membership.placement import ReplicaMove
 from quorate.services.membership.store import ClusterStore

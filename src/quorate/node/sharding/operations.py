@@ -14,7 +14,7 @@ from quorate.node.replication.history_check import CONFLICT_LINK
 from quorate.node.sharding import decisions
 from quorate.node.sharding.decisions import NodeHealth
 from quorate.node.sharding.recovery import CollectReports, RecoveryPlan, SilentSurvivorError, plan_recovery
-from quorate.services.api import ClusterChangeError, ClusterErrorCode
+from quorate.services.cluster_admin import ClusterChangeError, ClusterErrorCode
 from quorate.services.common.shard_map import ShardId
 from quorate.services.membership.commands import (
     AnyCommand,

@@ -10,7 +10,7 @@ from functools import partial
 from random import Random
 
 from quorate.node.sharding.operations import ShardOperations
-from quorate.services.api import ClusterChangeError
+from quorate.services.cluster_admin import ClusterChangeError
 from quorate.services.common.shard_map import ShardId
 from quorate.services.objects.store.commands import Command, Commit, Prepare, Resolve, Sweep
 from quorate.simulation.faults.base import INTERVAL_RANGE_S, Fault, FaultContext, combine_undos, repeat

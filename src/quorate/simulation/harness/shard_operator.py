@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from quorate.net.http1.messages import StreamingResponse
 from quorate.node.sharding.operations import ShardOperations
 from quorate.node.storage.snapshotter import SnapshotError
-from quorate.services.api import ClusterChangeError
+from quorate.services.cluster_admin import ClusterChangeError
 from quorate.services.common.shard_map import ShardId, ShardMap
 from quorate.services.objects.router import ObjectsRouter
 from quorate.services.objects.store.store import ObjectsStore

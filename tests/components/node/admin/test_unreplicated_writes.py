@@ -21,7 +21,7 @@ from quorate.node.disaster_recovery import inspect_backup
 from quorate.node.membership.peer_admission import RemovedFromClusterError
 from quorate.node.storage.snapshotter import SnapshotError
 from quorate.objects.protocol.messages import READ_FIELDS, Call, ObjectName
-from quorate.services.api import ClusterChangeError
+from quorate.services.cluster_admin import ClusterChangeError
 from quorate.services.membership.commands import Add, Remove
 from quorate.services.objects.eventual.peers import MESSAGE_PREFIX
 from quorate.services.objects.eventual.requests import EventualOptions, EventualResult

@@ -18,7 +18,7 @@ from quorate.node.groups.catalog import HostedService
 from quorate.node.leaders import policy
 from quorate.node.membership.reconciler import MembershipReconciler
 from quorate.node.sharding.operations import SHARDED_SERVICE, ShardOperations
-from quorate.services.api import ClusterChangeError
+from quorate.services.cluster_admin import ClusterChangeError
 from quorate.services.membership.commands import Add, CreateGroup, FinishSlotMove, Remove, SetReplicas
 from quorate.services.membership.directory import ReplicaSet
 from quorate.services.membership.sharding import replica_sets

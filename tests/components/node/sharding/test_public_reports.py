@@ -16,7 +16,7 @@ from quorate.node.cluster_restore import plan_cluster, restore_cluster
 from quorate.node.config.config import PlacementConfig
 from quorate.node.disaster_recovery import inspect_backup
 from quorate.objects.protocol.messages import ObjectName
-from quorate.services.api import ClusterChangeError
+from quorate.services.cluster_admin import ClusterChangeError
 from quorate.services.membership.commands import Member, NodeLabels
 from quorate.services.membership.sharding import replica_sets
 from quorate.services.objects.resharding import slot_index

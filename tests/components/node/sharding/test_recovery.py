@@ -19,7 +19,8 @@ from quorate.node.sharding.recovery import RecoveryPlan, Reports, plan_recovery
 from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.protocol.session_token import SessionToken, parse_token
 from quorate.objects.protocol.slots import SLOT_COUNT, key_slot
-from quorate.services.api import ClusterChangeError, ConsistencyLevel
+from quorate.services.api import ConsistencyLevel
+from quorate.services.cluster_admin import ClusterChangeError
 from quorate.services.membership.commands import (
     Add,
     BindIncarnation,

@@ -16,7 +16,7 @@ from quorate.common.docs_links import docs_link
 from quorate.common.security.principal import ANONYMOUS, Principal
 from quorate.consensus.api.replica import Leadership, NodeId
 from quorate.net.http1.messages import Response
-from quorate.services.api import ClusterAdmin, ClusterChangeError, Member
+from quorate.services.cluster_admin import ClusterAdmin, ClusterChangeError, Member
 from quorate.services.consul.agent.liveness import CONSUL_VERSION, Liveness, agent_id
 from quorate.services.consul.agent.protocol import AGENT_HEADER
 from quorate.services.consul.api.discovery.members import leader_address

@@ -25,7 +25,8 @@ from quorate.net.grpc.api import Call, StreamHandler
 from quorate.net.grpc.status import Code
 from quorate.net.wire.etcd.errors import EtcdError, EtcdRequestError
 from quorate.net.wire.etcd.etcd_pb2 import AlarmRequest
-from quorate.services.api import ClusterAdmin, Group
+from quorate.services.api import Group
+from quorate.services.cluster_admin import ClusterAdmin
 from quorate.services.etcd.auth.authenticator import Authenticator, StreamAuthenticator
 from quorate.services.etcd.pipeline.decode import UnaryHandler
 from quorate.services.etcd.rpc.require_leader import EndedStream

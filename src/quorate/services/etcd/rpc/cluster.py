@@ -14,7 +14,7 @@ from quorate.net.grpc.api import Call, StreamHandler
 from quorate.net.grpc.status import Code
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError
-from quorate.services.api import ClusterAdmin, ClusterChangeError, ClusterErrorCode
+from quorate.services.cluster_admin import ClusterAdmin, ClusterChangeError, ClusterErrorCode
 from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.pipeline.async_handlers import AsyncCall, RpcError, async_handler
 from quorate.services.etcd.rpc.member_info import MemberDirectory, parse_peer_address

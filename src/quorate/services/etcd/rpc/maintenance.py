@@ -19,7 +19,8 @@ from quorate.common.runtime.steps import Steps
 from quorate.net.grpc.api import Call, StreamHandler
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError
-from quorate.services.api import ClusterAdmin, ClusterChangeError, ClusterErrorCode, Group
+from quorate.services.api import Group
+from quorate.services.cluster_admin import ClusterAdmin, ClusterChangeError, ClusterErrorCode
 from quorate.services.common.quota import StorageQuota
 from quorate.services.etcd.backup.bbolt.writer import DatabaseWriter
 from quorate.services.etcd.backup.bbolt_export import build_buckets, hash_all, hash_kv

@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 from quorate.consensus.api.replica import NodeId
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError
-from quorate.services.api import ClusterAdmin, Member, client_url
+from quorate.services.cluster_admin import ClusterAdmin, Member, client_url
 from quorate.services.etcd.common.response_header import etcd_member_id
 from quorate.services.etcd.pipeline.async_handlers import RpcError
 

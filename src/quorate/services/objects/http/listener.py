@@ -81,7 +81,8 @@ from quorate.objects.protocol.messages import (
 )
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
 from quorate.objects.protocol.slots import key_slot, primary_slot
-from quorate.services.api import ConsistencyLevel, FrontendConfig, client_url
+from quorate.services.api import ConsistencyLevel, FrontendConfig
+from quorate.services.cluster_admin import client_url
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId
 from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.execution.result import (

@@ -20,7 +20,7 @@ from typing import Final
 from quorate.net.server.error_reporting import report_contained_error
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.protocol import ReconfigRequest
-from quorate.services.api import ClusterAdmin, ClusterChangeError, ClusterErrorCode, Membership
+from quorate.services.cluster_admin import ClusterAdmin, ClusterChangeError, ClusterErrorCode, Membership
 from quorate.services.zookeeper.reconfig.publisher import POLL_INTERVAL_S, ConfigPublisher
 from quorate.services.zookeeper.reconfig.servers import plan_changes
 from quorate.services.zookeeper.server.connection import Connection, ConnectionState

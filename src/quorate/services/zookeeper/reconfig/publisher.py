@@ -15,7 +15,8 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from quorate.common.security.ip_addresses import is_loopback
-from quorate.services.api import ClusterAdmin, Group, Membership
+from quorate.services.api import Group
+from quorate.services.cluster_admin import ClusterAdmin, Membership
 from quorate.services.zookeeper.reconfig.servers import Server, format_config, parse_config
 from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.config_znode import CONFIG_PATH, modified_zxid

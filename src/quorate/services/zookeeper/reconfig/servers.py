@@ -14,7 +14,7 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from quorate.net.wire.zookeeper.protocol import ReconfigRequest
-from quorate.services.api import Member, Membership, MembershipChanges
+from quorate.services.cluster_admin import Member, Membership, MembershipChanges
 
 MAX_TEXT_BYTES: Final = 16 << 10
 """Limits each list of servers. The largest cluster with the longest host names needs a third of this."""

@@ -13,7 +13,7 @@ import pytest
 
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError
-from quorate.services.api import ClusterChangeError, ClusterErrorCode
+from quorate.services.cluster_admin import ClusterChangeError, ClusterErrorCode
 from quorate.services.etcd.rpc.auth_interceptor import OPERATOR_REQUIRED_MESSAGE
 from quorate.services.etcd.rpc.cluster import ADDRESS_CHANGE_MESSAGE
 from tests.support.etcd.frontend_cluster import ClusterHarness, running_frontends

@@ -12,7 +12,7 @@ import pytest
 import quorate
 from quorate.objects.protocol.messages import ObjectName, TaskSpec
 from quorate.objects.protocol.slots import key_slot
-from quorate.services.api import ClusterChangeError
+from quorate.services.cluster_admin import ClusterChangeError
 from quorate.services.common.quota import StorageQuota
 from quorate.services.common.shard_map import MoveObstacle
 from quorate.services.objects.execution.quota import Quota

@@ -6,7 +6,7 @@ import pytest
 
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.protocol import ReconfigRequest
-from quorate.services.api import Member, Membership, MembershipChanges
+from quorate.services.cluster_admin import Member, Membership, MembershipChanges
 from quorate.services.zookeeper.reconfig.servers import format_config, parse_config, plan_changes
 from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.config_znode import CONFIG_PATH
