@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import fnmatch
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from statistics import median
 
@@ -17,6 +17,8 @@ START, END = "<!-- Start of the output of make survey. -->\n", "<!-- End of the 
 GROWTH_TOLERANCE = 2
 """A cost may grow this many times as much as its result, because of noise, CPU caches and the depth of trees."""
 COLUMNS = ("Row", "Input", "Quorate, ms", "Reference", "Ratio", "Limit", "Cost grows", "Result grows", "Mark")
+VARIANT = re.compile(r"^(blocking|asyncio) |, (dict|dataclasses|pydantic)$")
+"""The parts of a row's name in which the variants of one operation differ."""
 
 
 class Result(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -102,19 +104,33 @@ def _markdown_table(titles: Sequence[str], lines: Iterable[Sequence[str]]) -> st
     return "".join(f"| {' | '.join(cells)} |\n" for cells in (titles, ["---"] * len(titles), *lines))
 
 
+def marked_operations(results: Iterable[Result]) -> Iterator[list[str]]:
+    """Yield the cells of each operation that has a marked variant, with the highest ratio and growth among those."""
+    by_operation: dict[tuple[str, str], list[Result]] = {}
+    for result in worst_first(results):
+        if result.marks():
+            by_operation.setdefault((VARIANT.sub("", result.name), result.reference), []).append(result)
+    for (operation, reference), variants in by_operation.items():
+        worst = variants[0]
+        ratio = _join([max(worst.ratios())])
+        if growths := [result.cost_growth() for result in variants if "grows" in result.marks()]:
+            ratio += f", grows {max(growths):.0f}×"
+        yield [operation, f"{_join(worst.sizes)} {worst.unit}", reference, ratio]
+
+
 def updated_page(record: Record) -> str:
-    """Return the text of the page, with a summary of each interface and the marked rows between its markers."""
+    """Return the text of the page, with a summary of each interface and the marked operations between its markers."""
     by_interface: dict[str, list[Result]] = {}
     for result in record.results:
         by_interface.setdefault(result.name.partition(":")[0], []).append(result)
     summary = []
     for interface, results in by_interface.items():
-        ratios = [max(result.ratios()) for result in results]
+        median_ratio = median(max(result.ratios()) for result in results)
         marked_count = sum(bool(result.marks()) for result in results)
-        summary.append([interface, str(len(results)), _join([median(ratios)]), _join([max(ratios)]), str(marked_count)])
+        summary.append([interface, _join([median_ratio]), f"{marked_count}/{len(results)}"])
     parts = [
-        _markdown_table(("Interface", "Rows", "Median ratio", "Worst ratio", "Marked rows"), summary),
-        _markdown_table(COLUMNS, (result.cells() for result in worst_first(record.results) if result.marks())),
+        _markdown_table(("Interface", "Median ratio", "Marked rows"), summary),
+        _markdown_table(("Marked operation", "Input", "Reference", "Worst ratio"), marked_operations(record.results)),
         f"{record.setup}\n",
     ]
     before, rest = PAGE.read_text(encoding="utf-8").split(START)

@@ -34,9 +34,9 @@ class Step(NamedTuple):
     trial_options: str
     """Overrides the command's sizes in a trial run."""
     sections: Sequence[Section]
+    programs: Sequence[str]
+    """The servers and libraries that the command uses, as bench/versions.py names them."""
     has_uncompiled_rounds: bool = False
-    page: str = "benchmarks.md"
-    """The page in docs/reference that shows the sections."""
 
 
 FILL = Row("fill", "Fill")
@@ -129,7 +129,7 @@ def object_rows(clients: str) -> list[Row]:
 
 def production_step(options: str, section: Section, has_uncompiled_rounds: bool = False) -> Step:
     command = f"production.py {options} --rounds 1 --only {' '.join(row.case for row in section.rows)}"
-    return Step(command, "--keys 1000 --instances 500 --seconds 0.3", [section], has_uncompiled_rounds)
+    return Step(command, "--keys 1000 --instances 500 --seconds 0.3", [section], [section.peer], has_uncompiled_rounds)
 
 
 STEPS = {
@@ -151,6 +151,7 @@ STEPS = {
         "round_trips.py --protocols raft --services etcd",
         "--samples 1",
         [Section("etcd, round trips between zones", "etcd", ROUND_TRIP_ROWS)],
+        ["etcd"],
     ),
     "zookeeper": production_step(
         "zookeeper --keys 100000 --seconds 4",
@@ -160,6 +161,7 @@ STEPS = {
         "failover.py --only processes --loads moderate --kills 3 --zookeeper-stops 1 --rolling 0",
         "--kills 1",
         [Section("ZooKeeper, longest write outage", "ZooKeeper", FAILOVER_ROWS)],
+        ["ZooKeeper", "kazoo"],
     ),
     "consul": production_step(
         "consul --keys 100000 --seconds 2",
@@ -172,12 +174,14 @@ STEPS = {
             Section("PostgreSQL, 64 tasks of one asyncio client", "PostgreSQL", object_rows("libraries")),
             Section("PostgreSQL, 64 blocking clients", "PostgreSQL", object_rows("blocking")),
         ],
+        ["PostgreSQL", "asyncpg", "psycopg"],
         has_uncompiled_rounds=True,
     ),
     "workflows": Step(
         "objects.py --workflows --seconds 3",
         "--seconds 0.3",
         [Section("DBOS on PostgreSQL", "DBOS", [Row("workflow", "Completed workflows, 64 callers")])],
+        ["PostgreSQL", "DBOS"],
         has_uncompiled_rounds=True,
     ),
     "clients": Step(
@@ -189,14 +193,13 @@ STEPS = {
             Section("kazoo on ZooKeeper", "kazoo", CLIENT_ROWS, "quorate"),
             Section("redis-py on one Redis server with fsync", "redis-py, synced", CLIENT_ROWS, "quorate"),
         ],
+        ["etcd", "ZooKeeper", "Redis", "python-etcd3", "aetcd", "kazoo", "redis-py"],
     ),
     "queue": Step(
         "job_queue.py",
         "--jobs 16 --workers 2",
         [
-            Section(
-                "Celery on one Redis server with fsync, against a queue with three replicas", "Celery", CELERY_ROWS
-            ),
+            Section("Celery on one Redis server with fsync", "Celery", CELERY_ROWS),
             Section("PGQueuer on PostgreSQL with two standbys, batches of 32", "PGQueuer-standbys-32", PGQUEUER_ROWS),
             Section(
                 "PGQueuer on PostgreSQL with two standbys, batches of 10", "PGQueuer-standbys-10", ASYNC_DRAINS[:1]
@@ -206,20 +209,21 @@ STEPS = {
             ),
             Section("PGQueuer on one PostgreSQL server, batches of 10", "PGQueuer-10", ASYNC_DRAINS[:1]),
         ],
+        ["Redis", "PostgreSQL", "Celery", "redis-py", "PGQueuer", "asyncpg"],
     ),
     "twophase": Step(
         "twophase.py throughput --rounds 3 --seconds 1.6",
         "--seconds 0.2",
         [
             Section(
-                "Two databases, against `twophase=True`",
+                "SQLAlchemy's `twophase=True`, two databases",
                 "twophase=True",
                 [*TRANSFER_ROWS, Row("tasks-16", "16 asyncio tasks")],
                 "manager",
             ),
-            Section("Two databases, against two plain commits", "plain commits", TRANSFER_ROWS, "manager"),
-            Section("One database, against a plain commit", "plain commits", ONE_DATABASE_ROWS, "manager"),
+            Section("SQLAlchemy's plain commits, two databases", "plain commits", TRANSFER_ROWS, "manager"),
+            Section("SQLAlchemy's plain commit, one database", "plain commits", ONE_DATABASE_ROWS, "manager"),
         ],
-        page="twophase-benchmarks.md",
+        ["PostgreSQL", "MariaDB", "SQLAlchemy", "psycopg", "PyMySQL", "aiomysql"],
     ),
 }

@@ -1,4 +1,4 @@
-"""Generates the tables of the benchmark pages and the READMEs. They are committed, so that they show in a checkout."""
+"""Generates the tables of the benchmark page and the READMEs. They are committed, so that they show in a checkout."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from statistics import median
 from typing import NamedTuple
+
+import msgspec
 
 from scripts.benchmarks.catalog import (
     GET,
@@ -22,10 +24,8 @@ from scripts.benchmarks.catalog import (
 from scripts.benchmarks.results import ROOT, Build, Measurement, Results
 
 START, END = "<!-- Start of the output of make bench. -->\n", "<!-- End of the output of make bench. -->\n"
-PAGE_COLUMNS = {
-    "benchmarks.md": ("Peer and case", "Quorate (p99)", "Peer (p99)", "Ratio (range)", "Result", "Uncompiled (ratio)"),
-    "twophase-benchmarks.md": ("Case", "Manager", "SQLAlchemy alone", "Ratio (range)", "Result"),
-}
+PAGE = ROOT / "docs" / "reference" / "benchmarks.md"
+PAGE_COLUMNS = ("Peer and case", "Quorate (p99)", "Peer (p99)", "Ratio (range), result", "Uncompiled (ratio)")
 README_ROWS = (TXN, GET, SEQUENTIAL_PUT, RESTART, MEMORY)
 README_LABELS = {
     "README.md": (
@@ -86,7 +86,7 @@ class Comparison(NamedTuple):
     def verdict(self) -> str:
         ratios = self.round_ratios()
         if len(ratios) < ROUNDS:
-            return f"no verdict ({format_rounds(len(ratios))})"
+            return "no verdict"
         if min(ratios) <= 1 <= max(ratios):
             return "tie"
         return "win" if (min(ratios) > 1) == (self.unit == PER_SECOND) else "**loss**"
@@ -109,12 +109,11 @@ class Comparison(NamedTuple):
 
     def page_cells(self) -> list[str]:
         if not self.quorate:
-            return ["", "", "", "not measured"]
-        return [*map(self.value_and_latency_cell, (self.quorate, self.peer)), self.ratio_cell(), self.verdict()]
+            return ["", "", "not measured"]
+        values = map(self.value_and_latency_cell, (self.quorate, self.peer))
+        return [*values, f"{self.ratio_cell()}, {self.verdict()}"]
 
     def summary_cell(self) -> str:
-        if not self.quorate:
-            return ""
         return f"{self.value_cell(self.quorate)} ({format_range(self.round_ratios(), format_ratio)}), {self.verdict()}"
 
     def readme_cells(self) -> list[str]:
@@ -127,30 +126,35 @@ def compare(results: Results, step: str, section: Section, row: Row, build: Buil
     return Comparison(row.unit, quorate, results.samples(step, section.peer, row.case))
 
 
-def page_table(results: Results, page: str) -> Iterator[str]:
-    steps = {name: step for name, step in STEPS.items() if step.page == page}
-    titles = PAGE_COLUMNS[page]
-    yield table_line(*titles)
-    yield table_line(*["---"] * len(titles))
-    steps_by_setup: dict[str, list[str]] = {}
-    for name, step in steps.items():
+def page_table(results: Results) -> Iterator[str]:
+    """Yield the lines of the table. A line omits the empty cells at its end, which Markdown supplies."""
+    yield table_line(*PAGE_COLUMNS)
+    yield table_line(*["---"] * len(PAGE_COLUMNS))
+    for name, step in STEPS.items():
         note = "not measured"
         if record := results.steps.get(name):
-            commit = f"commit `{record.setup.commit[:9]}`"
-            note = f"{format_rounds(len(results.rounds_of(name, 'compiled')))}, {commit}"
-            versions = ", ".join(f"{program} {version}" for program, version in record.setup.versions.items())
-            setup = f"{commit} on {record.date} ({record.setup.machine}), with {versions}"
-            steps_by_setup.setdefault(setup, []).append(f"`{name}`")
+            note = f"{format_rounds(len(results.rounds_of(name, 'compiled')))}, `{record.setup.commit[:9]}`"
         for section in step.sections:
-            yield table_line(f"**{section.title}** ({note})", *[""] * (len(titles) - 1))
+            yield table_line(f"**{section.title}** ({note})")
             for row in section.rows:
                 title = row.title if row.unit == PER_SECOND else f"{row.title} ↓"
-                uncompiled = compare(results, name, section, row, "uncompiled").summary_cell()
-                cells = [title, *compare(results, name, section, row).page_cells(), uncompiled]
-                yield table_line(*cells[: len(titles)])
-    for setup, names in steps_by_setup.items():
-        yield ""
-        yield f"`make bench` measured {setup}. Steps: {', '.join(names)}."
+                cells = [title, *compare(results, name, section, row).page_cells()]
+                if (uncompiled := compare(results, name, section, row, "uncompiled")).quorate:
+                    cells.append(uncompiled.summary_cell())
+                yield table_line(*cells)
+
+
+def setup_list(results: Results) -> Iterator[str]:
+    """Yield a list item for each setup, with the versions of the programs that its steps used."""
+    steps_by_setup: dict[tuple[str, bytes], list[str]] = {}
+    for name in STEPS:
+        if record := results.steps.get(name):
+            steps_by_setup.setdefault((record.date, msgspec.json.encode(record.setup)), []).append(name)
+    for (date, _), names in steps_by_setup.items():
+        setup = results.steps[names[0]].setup
+        used = {"Python"}.union(*(STEPS[name].programs for name in names))
+        versions = ", ".join(f"{program} {version}" for program, version in setup.versions.items() if program in used)
+        yield f"- Commit `{setup.commit[:9]}`, {date} ({setup.machine}): {versions}."
 
 
 def readme_table(results: Results, columns: Sequence[str], titles: Sequence[str]) -> Iterator[str]:
@@ -163,8 +167,8 @@ def readme_table(results: Results, columns: Sequence[str], titles: Sequence[str]
 
 def updated_pages(results: Results) -> dict[Path, str]:
     """Return the text of each page, with the table for `results` between its markers."""
-    tables = {ROOT / name: readme_table(results, *labels) for name, labels in README_LABELS.items()}
-    tables |= {ROOT / "docs" / "reference" / page: page_table(results, page) for page in PAGE_COLUMNS}
+    tables = {ROOT / name: list(readme_table(results, *labels)) for name, labels in README_LABELS.items()}
+    tables[PAGE] = [*page_table(results), "", *setup_list(results)]
     pages = {}
     for path, lines in tables.items():
         before, rest = path.read_text(encoding="utf-8").split(START)

@@ -33,6 +33,23 @@ def test_page_shows_the_recorded_run() -> None:
     assert report.PAGE.read_text(encoding="utf-8") == page, "run: python bench/survey.py --render"
 
 
+def test_page_shows_the_worst_variant_of_each_marked_operation() -> None:
+    costs_us = {
+        "blocking objects: get, dict": (10, 35),
+        "asyncio objects: get, pydantic": (90, 80),
+        "objects over HTTP: get, dict": (50, 50),
+        "blocking objects: count": (20, 20),
+    }
+    results = [
+        report.Result(name, (1, 10), "items", False, cost_us, "peer", (10, 10), "both", 3)
+        for name, cost_us in costs_us.items()
+    ]
+    assert list(report.marked_operations(results)) == [
+        ["objects: get", "1 → 10 items", "peer", "9, grows 4×"],
+        ["objects over HTTP: get", "1 → 10 items", "peer", "5"],
+    ]
+
+
 @pytest.mark.parametrize(
     ("does_result_grow", "quorate_us", "reference_us", "start_up_limit", "marks"),
     [

@@ -8,8 +8,9 @@ import pytest
 from msgspec.structs import replace
 
 from scripts.benchmarks import run
+from scripts.benchmarks.catalog import STEPS
 from scripts.benchmarks.results import RESULTS_FILE, Build, Measurement, Results, Round, Setup, StepRecord
-from scripts.benchmarks.tables import Comparison, page_table, updated_pages
+from scripts.benchmarks.tables import Comparison, page_table, setup_list, updated_pages
 
 SETUP = Setup("commit", "machine", "host", {"etcd": "3.5.16"})
 
@@ -28,8 +29,8 @@ def test_pages_show_the_recorded_results() -> None:
         ("/s", [100, 150, 150], "1.50 (1.00–1.50)", "tie"),
         ("s", [50, 50, 100], "0.50 (0.50–1.00)", "tie"),
         ("s", [50, 50, 99.9], "0.50 (0.50–0.9990)", "win"),
-        ("s", [50], "0.50", "no verdict (1 round)"),
-        ("/s", [200, 400], "3.0 (2.0–4.0)", "no verdict (2 rounds)"),
+        ("s", [50], "0.50", "no verdict"),
+        ("/s", [200, 400], "3.0 (2.0–4.0)", "no verdict"),
     ],
 )
 def test_ratio_and_verdict(unit: str, values: list[float], ratio: str, verdict: str) -> None:
@@ -59,22 +60,24 @@ def test_only_a_complete_step_replaces_its_record(tmp_path: Path, monkeypatch: p
     assert run.pending_rounds(run.resume(progress_file, SETUP, steps), steps) == [("consul", "compiled")] * 2
     results = Results.load(results_file)
     assert results.steps["consul"] == results.steps["etcd"] == earlier
-    table = "\n".join(page_table(results, "benchmarks.md"))
-    assert "instances, uncached |  |  |  | not measured |" in table
-    assert "**DBOS on PostgreSQL** (3 rounds, commit `commit`)" in table
-    assert "| win | 2.0/s (2.0), win |" in table
+    table = "\n".join(page_table(results))
+    assert "instances, uncached |  |  | not measured |" in table
+    assert "**DBOS on PostgreSQL** (3 rounds, `commit`)" in table
+    assert "2.0 (2.0), win | 2.0/s (2.0), win |" in table
 
 
-def test_step_is_shown_only_on_its_own_page() -> None:
-    output = {
-        "manager": {"threads-16": 300},
-        "twophase=True": {"threads-16": 500},
-        "plain commits": {"threads-16": 900},
-    }
-    results = Results({"twophase": StepRecord(SETUP, "date", [Round("compiled", "", 1, run.parse_output(output))] * 3)})
-    row = "| 16 threads | 300/s | 500/s | 0.60 (0.60) | **loss** |"
-    assert row in page_table(results, "twophase-benchmarks.md")
-    assert "twophase" not in "\n".join(page_table(results, "benchmarks.md"))
+def test_setup_names_only_the_programs_of_its_steps() -> None:
+    setup = replace(SETUP, versions={"Python": "3", "etcd": "4", "ZooKeeper": "5", "Consul": "6"})
+    record, other = StepRecord(setup, "date"), StepRecord(replace(setup, commit="other"), "date")
+    assert list(setup_list(Results({"etcd": record, "zookeeper": other, "consul": record}))) == [
+        "- Commit `commit`, date (machine): Python 3, etcd 4, Consul 6.",
+        "- Commit `other`, date (machine): Python 3, ZooKeeper 5.",
+    ]
+
+
+def test_every_program_of_a_step_has_a_recorded_version() -> None:
+    for name, record in Results.load(RESULTS_FILE).steps.items():
+        assert set(STEPS[name].programs) <= record.setup.versions.keys(), name
 
 
 @pytest.mark.parametrize("change", [{"commit": "other"}, {"machine": "other"}, {"host_digest": "x"}, {"versions": {}}])
