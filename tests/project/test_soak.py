@@ -18,8 +18,8 @@ from scripts.benchmarks.run import RunError
 from scripts.soak import catalog
 from scripts.soak.__main__ import main
 from scripts.soak.catalog import CAMPAIGNS, FIRST_SEED, GUARANTEES, OUTSIDE_SUITES, SEEDS, STEPS, Campaign, Step
-from scripts.soak.page import HISTORY_PAGE, MISSING, PAGE
-from scripts.soak.results import RESULTS_DIR, Outcome, Results, Run, load_results
+from scripts.soak.page import MISSING, PAGE
+from scripts.soak.results import RESULTS_DIR, Outcome, Results, Run, current_runs, load_results
 from scripts.soak.run import Recorder, command_line, portable_journal, read_journal
 from tests.support.paths import ROOT
 from tests.support.programs import require_program
@@ -55,9 +55,13 @@ def runs(root: Path) -> list[Run]:
     return load_results(root)[Recorder(root).commit].runs
 
 
-def page(root: Path, name: str = PAGE) -> str:
+def page(root: Path) -> str:
     main(["page"], root)
-    return (root / name).read_text()
+    return (root / PAGE).read_text()
+
+
+def link(name: str, commit: str) -> str:
+    return f"[{name}](../../{RESULTS_DIR}/{commit[:12]}.json)"
 
 
 def record(root: Path, name: str, outcome: Outcome, exit_code: int | None = 0, first_seed: int = FIRST_SEED) -> None:
@@ -70,8 +74,7 @@ def record(root: Path, name: str, outcome: Outcome, exit_code: int | None = 0, f
 @pytest.fixture
 def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
-    pages = {name: (ROOT / name).read_text() for name in (PAGE, HISTORY_PAGE)}
-    commit(tmp_path, {**pages, "resume.py": (ROOT / "tests/support/resume.py").read_text()})
+    commit(tmp_path, {PAGE: (ROOT / PAGE).read_text(), "resume.py": (ROOT / "tests/support/resume.py").read_text()})
     return tmp_path
 
 
@@ -97,7 +100,8 @@ def test_killed_tests_resume_and_their_failure_stays_on_record(root: Path, monke
     monkeypatch.setattr("scripts.soak.page.STEPS", [TESTS])
     commit(root, {"tests/compat/zookeeper/test_kazoo_suite.py": SUITE, "tests/z/test_z.py": FAIL_AND_DIE_ONCE})
     assert not Recorder(root).run([TESTS])
-    assert "| compat | incomplete, with failures" in page(root)
+    compat = link("compat", Recorder(root).commit)
+    assert f"{compat} incomplete, with failures" in page(root)
     for _ in range(2):
         assert not Recorder(root).run([TESTS])
         assert [run.exit_codes for run in runs(root)] == [[-9, 1]]
@@ -106,8 +110,8 @@ def test_killed_tests_resume_and_their_failure_stays_on_record(root: Path, monke
     assert runs(root)[0].outcome.counts == {"passed": 2, "failed": 1}
     assert "def test_flaky" in (root / runs(root)[0].directory / "journal.jsonl").read_text()
     text = page(root)
-    assert "| compat | passed on" in text and "test_flaky`: failed" in page(root, HISTORY_PAGE)
-    assert "1 passed, 7 upstream passed" in text and f"| Nomad | {MISSING}" in text
+    assert f"{compat} passed" in text and runs(root)[0].outcome.failures == {"tests/z/test_z.py::test_flaky": "failed"}
+    assert "1 passed, 7 upstream passed" in text and f"test_nomad.py): {MISSING}" in text
 
 
 @pytest.mark.integration
@@ -162,34 +166,55 @@ def test_only_a_current_pass_on_an_ancestor_is_skipped(root: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("outcome", "exit_code", "expected"),
+    ("outcome", "exit_code", "has_failed"),
     [
-        (Outcome(True, details={"faults": {}}), 1, "| **failed**: eventual on `c2` |"),
-        (Outcome(failures={"seed 1": "stall"}), None, "| **failed**: eventual on `c2` |"),
-        (Outcome(), 1, "| **failed**: eventual on `c2` |"),
-        (Outcome(), 130, "equal | passed on `c1` |"),
+        (Outcome(True, details={"faults": {}}), 1, True),
+        (Outcome(failures={"seed 1": "stall"}), None, True),
+        (Outcome(), 1, True),
+        (Outcome(), 130, False),
     ],
 )
-def test_page_shows_the_latest_result(root: Path, outcome: Outcome, exit_code: int | None, expected: str) -> None:
+def test_page_shows_the_latest_result(root: Path, outcome: Outcome, exit_code: int | None, has_failed: bool) -> None:
     passed = Outcome(True, details={"faults": {"crash": 2, "isolation outages": 1, "snapshot": 7}})
     record(root, "eventual", passed, first_seed=FIRST_SEED - 100_000)
-    assert "passed on `" not in page(root) and "| c0, " in page(root, HISTORY_PAGE)
+    assert f"equal | {MISSING} |" in page(root) and "**0 of " in page(root)
     record(root, "eventual", passed)
-    assert "They total 3 faults, 7 routine operations" in page(root) and "**incomplete**: only 1 of " in page(root)
+    totals = f"with 3 faults, 7 routine operations: {link('eventual', 'c1')}."
+    assert totals in page(root) and "**incomplete**: 1 of " in page(root)
     record(root, "eventual", outcome, exit_code)
-    assert expected in page(root)
+    text = page(root)
+    if has_failed:
+        assert "equal | **failed** |" in text and f"**Failed:** {link('eventual', 'c2')}." in text
+        assert "No campaign has passed" in text
+    else:
+        assert "equal | passed |" in text and totals in text and "Failed" not in text
+
+
+def test_page_names_the_steps_without_a_full_run(root: Path) -> None:
+    for step in STEPS:
+        record(root, step.name, Outcome(step.name not in ("jobs", "crash")))
+    assert "**No full run yet:** crash, jobs." in page(root)
+
+
+@pytest.mark.parametrize("exit_code", [0, 1])
+def test_page_stays_short_if_every_step_has_its_own_commit(root: Path, exit_code: int) -> None:
+    recorded = current_runs(load_results(ROOT).values(), STEPS)
+    for step in STEPS:
+        outcome = recorded[step.name][1].outcome if step.name in recorded else Outcome(True)
+        record(root, step.name, outcome, exit_code)
+    assert len(page(root).split()) <= 1400
 
 
 def test_guarantee_does_not_hide_skipped_tests(root: Path) -> None:
     record(root, "twophase", Outcome(True, details={"faults": {}}))
     record(root, "soak-tests", Outcome(True, {"passed": 600, "skipped": 2}))
-    assert "real databases | passed on `c0`, `c1`, **except 2 skipped in soak-tests** |" in page(root)
+    assert "real databases | passed, **except 2 skipped in soak-tests** |" in page(root)
 
 
 def test_page_shows_the_figures_that_tests_recorded(root: Path) -> None:
     files = {"a.py": {"passed": 3}, "b.py": {"passed": 4, "machine kills": 5}}
     record(root, "virtual-machines", Outcome(True, {"passed": 7}, details=files))
-    assert "| 7 passed, 5 machine kills |" in page(root)
+    assert "passed**: 7 passed, 5 machine kills." in page(root)
 
 
 def test_step_cannot_import_from_another_checkout(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
