@@ -41,7 +41,7 @@ def _may_be_declared(state: bytes) -> bool:
     """Return whether a state is a map of attributes. The result of a class's own `snapshot` can be anything."""
     try:
         return all(map(str.isidentifier, decode(state, type=dict[str, msgspec.Raw])))
-    except msgspec.DecodeError, UnicodeDecodeError:
+    except msgspec.DecodeError:
         return False
 
 

@@ -539,7 +539,7 @@ class BackupFile:
     def _decode(self, body: bytes, struct_type: type[T]) -> T:
         try:
             return msgspec.msgpack.decode(body, type=struct_type)
-        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        except msgspec.DecodeError as error:
             raise format_version.undecodable_error(
                 f"the frame at offset {self._frame_offset} of {self._path}", error
             ) from error

@@ -289,7 +289,7 @@ def _problem_in(response: bytes) -> str | None:
     """Return the reason that an error response gives, if any."""
     try:
         return msgspec.json.decode(response, type=ChangeResponse).problem
-    except msgspec.DecodeError, UnicodeDecodeError:
+    except msgspec.DecodeError:
         return None
 
 
@@ -345,7 +345,7 @@ ANONYMOUS = Credentials()
 def _decode(body: bytes, response_type: type[_T]) -> _T:
     try:
         return msgspec.json.decode(body, type=response_type)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+    except (msgspec.DecodeError, RecursionError) as error:
         raise AdminRequestError(f"the response is not from a Quorate admin listener ({error})") from error
 
 

@@ -90,7 +90,7 @@ def check_array_item(subject: str, data: bytes, index: int, *supported: int) -> 
     """
     try:
         version = msgspec.msgpack.decode(data, type=list[Any])[index]
-    except msgspec.DecodeError, UnicodeDecodeError, IndexError:
+    except msgspec.DecodeError, IndexError:
         return
     if type(version) is int:
         check(subject, version, *supported)

@@ -89,8 +89,7 @@ class FramedConnection(asyncio.Protocol):
                     return
                 self.on_frame(body)
             self.on_frames_end()
-        except (FrameError, msgspec.DecodeError, UnicodeDecodeError, HandshakeError) as error:
-            # msgspec raises UnicodeDecodeError for a string that is not valid UTF-8.
+        except (FrameError, msgspec.DecodeError, HandshakeError) as error:
             self.on_error(error)
 
     def connection_lost(self, exc: Exception | None) -> None:

@@ -147,7 +147,7 @@ def parse_probe_reply(body: bytes) -> NodeInfo:
     try:
         read_message_type(body)
         reply = _PROBE_REPLY_DECODER.decode(body)
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+    except msgspec.DecodeError as error:
         raise HandshakeError(f"the reply is not a Quorate handshake: {error}") from None
     if isinstance(reply, HelloReject):
         raise HandshakeError(f"it rejected this node: {reply.reason}", reply.code)
@@ -237,7 +237,7 @@ class Handshake:
         try:
             read_message_type(body)
             reply = _REPLY_DECODER.decode(body)
-        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        except msgspec.DecodeError as error:
             raise HandshakeError(f"the reply is not a Quorate handshake: {error}") from None
         if isinstance(reply, HelloReject):
             # Codes such as REMOVED stop this node for good, so only a core node is believed.
@@ -302,7 +302,7 @@ def _decode_hello(body: bytes, local: LocalIdentity) -> Hello:
                 RejectionCode.INCOMPATIBLE,
             )
         return _HELLO_DECODER.decode(body)
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+    except msgspec.DecodeError as error:
         raise HandshakeError(f"the first frame is not a Quorate handshake: {error}") from None
 
 

@@ -133,5 +133,5 @@ def _decode(body: bytes, message_type: type[AuthMessageT]) -> AuthMessageT:
     try:
         read_message_type(body)
         return msgspec.msgpack.decode(body, type=message_type)
-    except msgspec.DecodeError, UnicodeDecodeError:
+    except msgspec.DecodeError:
         raise HandshakeError(_WRONG_SECRET_MESSAGE) from None

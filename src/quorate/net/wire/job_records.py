@@ -107,7 +107,7 @@ def decode_record(data: bytes) -> FunctionRecord:
     """Decode a stored value. Data in any other format names no function, so no worker takes it."""
     try:
         return _decode(data)
-    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
+    except msgspec.DecodeError, RecursionError:
         return FunctionRecord("", msgspec.Raw(b"{}"), 0, 0, 0, error="the stored value is not a function job")
 
 

@@ -529,8 +529,7 @@ class PeerFrameDecoder:
 
         Messages for groups that this node does not host are not validated.
 
-        Invalid input raises `msgspec.DecodeError`, `UnicodeDecodeError` or `FrameError`, and the caller then closes the
-        connection.
+        Invalid input raises `msgspec.DecodeError` or `FrameError`, and the caller then closes the connection.
         """
         items = self._decode(body)
         allowed_types = self._allowed_types

@@ -169,7 +169,7 @@ def decode_entries(encoded: bytes) -> dict[str, bytes]:
     """Decode the result of `encoded_entries`. It never raises, because a store accepts any bytes as a state."""
     try:
         return _decode_entries(encoded) if encoded else {}
-    except msgspec.MsgspecError, UnicodeDecodeError:
+    except msgspec.MsgspecError:
         return {}
 
 

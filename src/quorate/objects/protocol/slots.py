@@ -118,7 +118,7 @@ def has_too_many_values(arguments: bytes) -> bool:
 def _parse_arguments(arguments: bytes) -> dict[str, Any]:
     try:
         return {} if has_too_many_values(arguments) else _decode_object(arguments)
-    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
+    except msgspec.DecodeError, RecursionError:
         return {}  # The worker reports invalid arguments.
 
 

@@ -308,7 +308,7 @@ async def send_outbound(
 
 def _body_as_json(body: bytes) -> bytes:
     """Return a JSON body unchanged, any other as a JSON string, and an empty one as null."""
-    with suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    with suppress(msgspec.DecodeError, RecursionError):
         msgspec.json.decode(body)
         return body
     return msgspec.json.encode(body.decode(errors="replace") or None)

@@ -197,7 +197,7 @@ class ConsulBrowser:
         value = b"" if row is None else kv_rows.decode_entry(row[1]).value[:MAX_VALUE_BYTES]
         try:
             return set(msgspec.json.decode(value, type=_SemaphoreState).holders)
-        except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
+        except msgspec.DecodeError, RecursionError:
             return None
 
     async def unlock(self, path: bytes, token: int) -> str | None:

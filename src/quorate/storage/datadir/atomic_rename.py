@@ -115,7 +115,7 @@ def verify_checksum(data: bytes, key: str) -> bytes:
         # Re-encode the content, because the checksum does not cover whitespace.
         content = msgspec.json.encode(msgspec.json.decode(document[key]))
         stored_crc = msgspec.json.decode(document["crc32c"], type=int)
-    except (msgspec.DecodeError, UnicodeDecodeError, KeyError) as error:
+    except (msgspec.DecodeError, KeyError) as error:
         raise ValueError(str(error)) from error
     if crc32c(content) != stored_crc:
         raise ValueError("checksum mismatch (was the file edited?)")

@@ -121,7 +121,7 @@ def test_replica_can_process_any_message_that_decodes(items: list[tuple[int, Any
     """Any other input must raise one of the errors that close the connection."""
     try:
         decoded = READER.read(msgspec.msgpack.encode(items))
-    except msgspec.DecodeError, UnicodeDecodeError, FrameError:
+    except msgspec.DecodeError, FrameError:
         return
     except OverflowError:
         return  # MessagePack cannot encode such a number, so no peer can send it.
@@ -139,7 +139,7 @@ def test_corrupt_frame_is_decoded_or_rejected_cleanly(noise: bytes, offset: int)
     for body in (noise, valid[:offset], valid[:offset] + noise + valid[offset + len(noise) :]):
         try:
             READER.read(body)
-        except msgspec.DecodeError, UnicodeDecodeError, FrameError:
+        except msgspec.DecodeError, FrameError:
             continue
 
 

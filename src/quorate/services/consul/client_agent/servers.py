@@ -316,7 +316,7 @@ def decode_response(response: ClientResponse, body_type: type[T]) -> T:
     """Return the JSON body of a response, or raise `ConsulError`."""
     try:
         return msgspec.json.decode(require_success(response), type=body_type)
-    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+    except msgspec.MsgspecError as error:
         raise ServerError(500, f"the response is not that of a Quorate server's Consul API: {error}") from None
 
 

@@ -79,7 +79,7 @@ def decode_command(data: bytes) -> tuple[Command, int | None]:
         command = _decode_any(data)
         if isinstance(command, acl.Unchecked):
             return _decode_wrapped(command.command), command.node
-    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+    except msgspec.MsgspecError as error:
         raise UndecodableCommandError(f"invalid Consul command: {error}") from error
     return command, None
 

@@ -107,7 +107,7 @@ def _parse(request: Request) -> list[BatchedRequest]:
         raise RequestError("too_large", f"a batch has at most {MAX_BATCH_BYTES} bytes, not {len(request.body)}")
     try:
         items = _decode_requests(request.body)
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+    except msgspec.DecodeError as error:
         raise RequestError("invalid", f"expected an array of [method, path, idempotency key, body]: {error}") from None
     if not 0 < len(items) <= MAX_BATCH_REQUESTS:
         raise RequestError("invalid", f"a batch has 1 to {MAX_BATCH_REQUESTS} requests, not {len(items)}")

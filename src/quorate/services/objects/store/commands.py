@@ -97,7 +97,7 @@ def normalize_arguments(text: bytes) -> bytes:
             compact = msgspec.json.format(text, indent=-1)
             return b"%d %d" % (len(compact), adler32(compact) & 0xFFFF)
         return _encode_sorted(_decode_json(text))
-    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
+    except msgspec.DecodeError, RecursionError:
         return text
 
 

@@ -41,7 +41,7 @@ def cached_result_slot(data: bytes) -> int | None:
     """Return the slot of an encoded `CachedResult`, or None if it has none. `Commit` does not check the encoding."""
     try:
         return _decode_result(data).slot
-    except msgspec.MsgspecError, UnicodeDecodeError:
+    except msgspec.MsgspecError:
         return None
 
 
@@ -49,7 +49,7 @@ def cached_result_caller(data: bytes) -> str:
     """Return the caller of an encoded `CachedResult`, which is empty if it has no name."""
     try:
         return _decode_result(data).caller or ""
-    except msgspec.MsgspecError, UnicodeDecodeError:
+    except msgspec.MsgspecError:
         return ""
 
 
@@ -58,7 +58,7 @@ def supersedes(new: bytes, old: bytes) -> bool:
     try:
         result = _decode_result(new)
         return _decode_result(old).yields_to(result.generation, result.fingerprint, result.caller)
-    except msgspec.MsgspecError, UnicodeDecodeError:
+    except msgspec.MsgspecError:
         return False
 
 

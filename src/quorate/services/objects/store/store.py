@@ -87,7 +87,7 @@ def decode_command(data: bytes) -> Command:
         command = _COMMAND_DECODER.decode(data.removeprefix(_FORMAT_22_PREFIX))
         if type(command) is Adopt:
             slot_moves.check_row_encodings(command)
-    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+    except msgspec.MsgspecError as error:
         raise UndecodableCommandError(f"not a command of the objects service: {error}") from error
     return command
 

@@ -303,7 +303,7 @@ def _describe(key: bytes, task: StoredTask, is_operator: bool) -> TaskInfo:
     is_shown = is_operator or (_is_public(spec.url) and _is_public(spec.callback_of or spec.url))
     try:
         body = msgspec.json.decode(spec.body) if is_shown else None
-    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
+    except msgspec.DecodeError, RecursionError:
         body = None
     error = None if failure is None else (is_operator and failure.operator_error) or failure.error
     if error and not is_shown and called_function(spec.url) and spec.body != b"{}":

@@ -56,5 +56,5 @@ def _parse_arguments(arguments: bytes) -> dict[str, Any]:
     """Decode the arguments, or return an empty dict if they are invalid. The worker reports that error."""
     try:
         return _decode_object(arguments)
-    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
+    except msgspec.DecodeError, RecursionError:
         return {}
