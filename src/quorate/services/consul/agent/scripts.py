@@ -14,8 +14,8 @@ import subprocess
 from contextlib import suppress
 from typing import Final
 
+from quorate.services.common.go_durations import format_duration
 from quorate.services.consul.agent.probes import LOCAL_ERRORS, MAX_OUTPUT_BYTES, Outcome
-from quorate.services.consul.durations import format_duration
 from quorate.services.consul.store.catalog_rows import CRITICAL, PASSING, WARNING, CheckDefinition
 
 DEFAULT_TIMEOUT_NS: Final = 30 * 10**9

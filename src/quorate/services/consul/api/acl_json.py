@@ -10,9 +10,9 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from quorate.services.common.go_durations import MILLISECOND_NS, SECOND_NS, format_duration, parse_duration_ns
 from quorate.services.consul.acl.templates import TEMPLATES
 from quorate.services.consul.api.body import TENANCY_FIELDS, Body
-from quorate.services.consul.durations import MILLISECOND_NS, SECOND_NS, format_duration, parse_duration_ns
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.store import acl_rows
 from quorate.services.consul.store.acl_rows import Identity, Policy, Role, RowReader, TemplateLink, Token

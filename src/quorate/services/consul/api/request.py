@@ -27,6 +27,7 @@ from quorate.common.text import get_logger
 from quorate.net.http1 import messages
 from quorate.net.http1.messages import CONNECTION_CLOSE, DeferredResponse, HandlerResult, Response, StreamingResponse
 from quorate.services.api import Cost
+from quorate.services.common.go_durations import MILLISECOND_NS, SECOND_NS, parse_duration_ns
 from quorate.services.consul.acl.access_control import TokenResolver
 from quorate.services.consul.agent.protocol import AGENT_HEADER
 from quorate.services.consul.api.blocking import BlockingQueries, Found, Query, Scan
@@ -34,7 +35,6 @@ from quorate.services.consul.api.body import decode_body
 from quorate.services.consul.api.large_body import CHUNK_BYTES, MIN_LARGE_BODY_BYTES, BodyWriter, LargeBody
 from quorate.services.consul.authorizer import ALLOW_ALL, Authorizer
 from quorate.services.consul.backend import Backend
-from quorate.services.consul.durations import MILLISECOND_NS, SECOND_NS, parse_duration_ns
 from quorate.services.consul.errors import (
     PERMISSION_DENIED,
     ConsulError,

@@ -6,11 +6,11 @@ from typing import Any, Final
 
 from quorate.common.runtime.steps import Steps
 from quorate.net.http1.messages import HandlerResult, Response
+from quorate.services.common.go_durations import MILLISECOND_NS, SECOND_NS, parse_duration_ns
 from quorate.services.consul.api.blocking import Found, Scan, View
 from quorate.services.consul.api.body import TENANCY_FIELDS, Body
 from quorate.services.consul.api.request import Request, Route
 from quorate.services.consul.authorizer import ResultFilter
-from quorate.services.consul.durations import MILLISECOND_NS, SECOND_NS, parse_duration_ns
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.session_timers import SessionTimers
 from quorate.services.consul.store import sessions

@@ -16,6 +16,7 @@ import msgspec
 
 from quorate.common.addresses import show_address
 from quorate.common.security.outbound_policy import OutboundPolicy, parse_destination
+from quorate.services.common.go_durations import MILLISECOND_NS, SECOND_NS, parse_duration_ns
 from quorate.services.consul.agent.probes import MAX_OUTPUT_BYTES
 from quorate.services.consul.agent.protocol import MAX_DNS_QUESTION_BYTES
 from quorate.services.consul.api.discovery.definitions import (
@@ -28,7 +29,6 @@ from quorate.services.consul.api.discovery.definitions import (
 from quorate.services.consul.api.process import LOG_LEVELS
 from quorate.services.consul.config import NODE_NAME
 from quorate.services.consul.dns_settings import DEFAULT_UDP_BYTES, DnsSettings, parse_recursor
-from quorate.services.consul.durations import MILLISECOND_NS, SECOND_NS, parse_duration_ns
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.uuids import UUID
 from quorate.services.settings import HOST_NAME_PATTERN, HOST_NAMES_RULE

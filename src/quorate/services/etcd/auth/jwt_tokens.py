@@ -15,11 +15,10 @@ Source: etcd's `server/auth/jwt.go` and `options.go`.
 from __future__ import annotations
 
 import hmac
-import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from types import MappingProxyType
 from typing import Any, Final, TypeGuard
 
 import jwt
@@ -30,6 +29,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from quorate.common.text import split_list
 from quorate.common.user_files import read_bytes
 from quorate.net.wire.etcd.errors import EtcdError, EtcdRequestError
+from quorate.services.common.go_durations import MILLISECOND_NS, parse_duration_ns
 from quorate.services.etcd.auth.tokens import AuthRevisionAhead, TokenClaims, sign
 from quorate.services.etcd.store.auth_records import User
 from quorate.services.etcd.store.auth_store import AuthStore
@@ -38,7 +38,6 @@ DEFAULT_TTL: Final = "5m"
 SIGN_METHODS: Final = frozenset(
     {f"{family}{bits}" for family in ("HS", "RS", "PS", "ES") for bits in (256, 384, 512)} | {"EdDSA"}
 )
-_UNITS_MS: Final[Mapping[str, float]] = MappingProxyType({"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000})
 _OPTIONS: Final = frozenset({"sign-method", "priv-key", "pub-key", "ttl"})
 _FOREVER_S: Final = 1 << 50
 
@@ -71,7 +70,7 @@ def load_jwt_config(setting: str) -> JwtConfig:
     method = options.get("sign-method", "")
     if method not in SIGN_METHODS:
         raise ValueError(f"sign-method must be one of {', '.join(sorted(SIGN_METHODS))}")
-    ttl_ms = _parse_duration_ms(options.get("ttl", DEFAULT_TTL))
+    ttl_ms = _parse_ttl_ms(options.get("ttl", DEFAULT_TTL))
     private_bytes, public_bytes = (
         read_bytes(Path(options[name])) if options.get(name) else None for name in ("priv-key", "pub-key")
     )
@@ -114,13 +113,11 @@ def _to_pem(key: Any) -> bytes:
     return pem
 
 
-def _parse_duration_ms(text: str) -> int:
-    """Parse a duration in Go's syntax, such as 10m, 1h30m or 1.5s."""
-    parts = re.findall(r"([0-9]+(?:\.[0-9]+)?)(ms|s|m|h)", text)
-    total_ms = sum(float(number) * _UNITS_MS[unit] for number, unit in parts)
-    if "".join(number + unit for number, unit in parts) != text or total_ms <= 0:
-        raise ValueError(f"ttl={text}: must be a positive duration such as 10m or 1h30m")
-    return int(total_ms)
+def _parse_ttl_ms(text: str) -> int:
+    with suppress(ValueError):
+        if (ttl_ms := parse_duration_ns(text) // MILLISECOND_NS) > 0:
+            return ttl_ms
+    raise ValueError(f"ttl={text}: must be a positive duration such as 10m or 1h30m")
 
 
 class JwtTokens:

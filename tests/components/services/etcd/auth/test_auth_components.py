@@ -245,6 +245,8 @@ def test_jwt_is_invalidated_by_expiry_and_by_any_auth_change(tmp_path: Path) -> 
         ("jwt,sign-method=RS256", "needs a priv-key or a pub-key"),
         ("jwt,sign-method=HS256", "needs a priv-key"),
         ("jwt,sign-method=RS256,ttl=soon", "ttl=soon"),
+        ("jwt,sign-method=RS256,ttl=0", "ttl=0"),
+        ("jwt,sign-method=RS256,ttl=-5m", "ttl=-5m"),
         ("jwt,sign-method=RS256,colour=red", "must be"),
         ("jwt,sign-method=RS256,priv-key=/nowhere/jwt.key", "No such file"),
     ],

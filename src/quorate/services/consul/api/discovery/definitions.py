@@ -9,8 +9,8 @@ from typing import Annotated, Any, Final, TypeAlias
 
 import msgspec
 
+from quorate.services.common.go_durations import format_duration, parse_duration_ns
 from quorate.services.consul.api.body import TENANCY_FIELDS, Body
-from quorate.services.consul.durations import format_duration, parse_duration_ns
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.store.catalog_rows import (
     CRITICAL,

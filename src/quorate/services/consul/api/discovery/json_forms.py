@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any, Final, TypeAlias
 
-from quorate.services.consul.durations import format_duration
+from quorate.services.common.go_durations import format_duration
 from quorate.services.consul.store.catalog_rows import Check, CheckDefinition, Node, Service
 
 Json: TypeAlias = dict[str, Any]
