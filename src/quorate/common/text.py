@@ -1,4 +1,4 @@
-"""Splits the lists that people type, and escapes the control characters in text that came from a user or a client."""
+"""Splits the lists that people type, forms plurals, and escapes control characters in text from users or clients."""
 
 from __future__ import annotations
 
@@ -20,6 +20,16 @@ def split_list(text: str) -> list[str]:
     """
     items = [part.strip() for part in text.split(",")]
     return items if items[-1] else items[:-1]
+
+
+def pluralize(count: int, singular: str, plural: str = "") -> str:
+    """Return the form of a noun or phrase that agrees with `count`. The default plural adds an "s"."""
+    return singular if count == 1 else plural or f"{singular}s"
+
+
+def format_count(count: int, singular: str, plural: str = "") -> str:
+    """Return a number and its noun, as in "1 key" or "2,500 keys"."""
+    return f"{count:,} {pluralize(count, singular, plural)}"
 
 
 def escape_controls(text: str, keep: str = "") -> str:

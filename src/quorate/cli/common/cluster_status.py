@@ -25,6 +25,7 @@ from quorate.cli.common.admin_client import (
 from quorate.cli.common.credentials import Credentials
 from quorate.cli.common.tables import format_bytes
 from quorate.common.docs_links import docs_link
+from quorate.common.text import format_count, pluralize
 from quorate.consensus.api.quorums import FlexibleQuorum, Joint, Majority, PhasedQuorum
 from quorate.net.wire.admin import (
     BackupStatus,
@@ -250,9 +251,7 @@ class ClusterView:
         """Return a message if tasks have failed permanently."""
         if not (count := self.dead_letter_count()):
             return []
-        return [
-            f"{count:,} {'task has' if count == 1 else 'tasks have'} failed: see `quorate task list --state failed`"
-        ]
+        return [f"{format_count(count, 'task has', 'tasks have')} failed: see `quorate task list --state failed`"]
 
     def outbound_warnings(self) -> list[str]:
         """Return a message if a restore or a recovery has paused outbound requests."""
@@ -529,7 +528,7 @@ def shard_of(group_name: str) -> int | None:
 def format_shards(shards: Iterable[int]) -> str:
     """Format a nonempty set of shards, as in "shard 3" or "shards 1, 4"."""
     ids = sorted(shards)
-    return f"shard{'s' if len(ids) > 1 else ''} {_format_ids(ids, MAX_LISTED_SHARDS)}"
+    return f"{pluralize(len(ids), 'shard')} {_format_ids(ids, MAX_LISTED_SHARDS)}"
 
 
 def format_groups(names: Collection[str]) -> str:
@@ -542,7 +541,7 @@ def format_groups(names: Collection[str]) -> str:
 
 def format_nodes(nodes: Sequence[int]) -> str:
     """Format a nonempty list of nodes, as in "node 3" or "nodes 1, 4"."""
-    return f"node{'s' if len(nodes) > 1 else ''} {_format_ids(nodes, MAX_LISTED)}"
+    return f"{pluralize(len(nodes), 'node')} {_format_ids(nodes, MAX_LISTED)}"
 
 
 def _format_ids(ids: Sequence[int], max_listed: int) -> str:

@@ -10,6 +10,7 @@ import click
 from quorate.cli.common.errors import CliError
 from quorate.cli.common.terminal import echo
 from quorate.cli.kv.connect import EXIT_CODES_HELP, ConnectionConfig, cluster_options, require_nonempty, run_with_store
+from quorate.common.text import format_count
 
 if TYPE_CHECKING:
     from quorate.cli.kv.connect import KeyValueClient
@@ -41,8 +42,7 @@ def delete(cluster: ConnectionConfig, key: str, prefix: bool, yes: bool) -> None
             raise click.UsageError("--prefix needs confirmation, but standard input is not a terminal: add --yes")
         count = run_with_store(cluster, lambda store: _count_keys(store, key))
         if count:
-            count_text = "1 key" if count == 1 else f"{count:,} keys"
-            click.confirm(f"Delete {count_text} starting with {key!r}?", abort=True, err=True)
+            click.confirm(f"Delete {format_count(count, 'key')} starting with {key!r}?", abort=True, err=True)
     deleted = run_with_store(cluster, lambda store: store.delete_prefix(key), mutates=True)
     if not deleted:
         raise CliError(f"no key starts with {key!r}")

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from quorate.common.text import split_list
+from quorate.common.text import format_count, split_list
 from quorate.common.user_files import read_text
 from quorate.lab.textbook.availability import (
     AvailabilityError,
@@ -72,10 +72,10 @@ class GraphSpec:
         )
 
     def _describe_topology(self) -> str:
-        nodes = f"{self.nodes} node{'s' if self.nodes != 1 else ''}"
+        nodes = format_count(self.nodes, "node")
         if self.links is None:
             return f"{nodes}, fully connected"
-        return f"{nodes}, {len(self.links)} link{'s' if len(self.links) != 1 else ''}"
+        return f"{nodes}, {format_count(len(self.links), 'link')}"
 
     def _describe_link_failures(self) -> str:
         overrides = {f"{first}-{second}": failure for (first, second), failure in self.link_overrides.items()}

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 from quorate.cli.common.tables import render_table
 from quorate.cli.lab.compare_processes import RealBenchmarkResults
+from quorate.common.text import format_count
 from quorate.lab.comparison.commits import CommitBenchmarkResult, Latencies
 from quorate.lab.comparison.crashes import MAX_FAILOVER_S, CrashType, FailoverResult, mean
 from quorate.lab.comparison.jobs import ComparisonOptions, ComparisonResults
@@ -270,13 +271,13 @@ def _failed_elections_section(crashes: CrashTable, title: Callable[[str], str]) 
 
 def describe_side(side: SideResult) -> tuple[str, str, str]:
     """Return table cells that say whether writes, linearizable reads and serializable reads work on one side."""
-    serializable = _format_count(side.serializable_reads, side.nodes)
+    serializable = _format_share(side.serializable_reads, side.nodes)
     if side.stale_reads:
         serializable = "stale" if side.stale_reads == side.serializable_reads else "some stale"
-    return _format_count(side.writes, side.nodes), _format_count(side.linearizable_reads, side.nodes), serializable
+    return _format_share(side.writes, side.nodes), _format_share(side.linearizable_reads, side.nodes), serializable
 
 
-def _format_count(count: int, nodes: int) -> str:
+def _format_share(count: int, nodes: int) -> str:
     return "yes" if count == nodes else "no" if count == 0 else f"{count} of {nodes}"
 
 
@@ -296,7 +297,7 @@ def _partitions_section(
     for partition, by_variant in partitions.items():
         for number, side in enumerate(by_variant[groups[0][0]].sides):
             cells = [cell for group in groups for cell in describe_side(by_variant[group[0]].sides[number])]
-            nodes = "1 node" if side.nodes == 1 else f"{side.nodes} nodes"
+            nodes = format_count(side.nodes, "node")
             rows.append((partition if number == 0 else "", f"{side.side} ({nodes})", *cells))
     headers = ["partition", "at"]
     for group in groups:

@@ -21,7 +21,7 @@ from quorate.cli.common.paths import UserPath, split_arguments
 from quorate.cli.common.progress import ProgressDisplay
 from quorate.cli.common.terminal import echo
 from quorate.common.addresses import split_addresses
-from quorate.common.text import escape_controls
+from quorate.common.text import escape_controls, format_count
 from quorate.errors import QuorateError, Unavailable
 
 if TYPE_CHECKING:
@@ -98,7 +98,7 @@ def export(
     except (QuorateError, OSError) as error:
         error_type = UnavailableError if isinstance(error, Unavailable) else CliError
         raise error_type(f"the export failed, and {outcome}: {error}") from error
-    echo(f"exported {count:,} object{'' if count == 1 else 's'}", err=True)
+    echo(f"exported {format_count(count, 'object')}", err=True)
 
 
 async def _write_lines(sender: RequestSender, classes: Sequence[str], stream: IO[bytes]) -> int:

@@ -19,6 +19,7 @@ from quorate.cli.common.terminal import echo
 from quorate.cli.ops.config_template import NodeSpec, listening_addresses, render_node_config, start_command
 from quorate.cli.ops.member_change import MembershipWaiter, change_members
 from quorate.common.docs_links import docs_help
+from quorate.common.text import format_count
 from quorate.net.wire.admin import MemberList, NodeStatus
 from quorate.node.config.address import Address, parse_address, unreachable_reason
 from quorate.node.config.protocols import CLUSTER_GROUP
@@ -189,7 +190,7 @@ def format_members(view: ClusterView) -> str:
     membership = status.membership
     if status.cluster_id:
         voters = sum(m.voter and not m.leaving for m in status.members)
-        summary = f"id {status.cluster_id}, version {membership.version}, {voters} voter{'s' if voters != 1 else ''}"
+        summary = f"id {status.cluster_id}, version {membership.version}, {format_count(voters, 'voter')}"
     else:
         summary = "not formed yet"
     lines = [f"cluster {status.cluster} ({summary})", "", render_table(headers, rows, right_aligned=frozenset({"lag"}))]

@@ -21,7 +21,7 @@ from quorate.cli.common.tables import format_bytes, render_table
 from quorate.cli.common.terminal import echo
 from quorate.cli.ops.member_change import check_change_response, submit_change
 from quorate.common.docs_links import docs_help
-from quorate.common.text import split_list
+from quorate.common.text import format_count, pluralize, split_list
 from quorate.net.wire.admin import ChangeResponse, ShardList, ShardStatus
 from quorate.node.config.config import DEFAULT_REVISION_BUMP, MAX_REVISION_BUMP
 from quorate.services.common.shard_map import MAX_SHARDS, MoveObstacle
@@ -164,7 +164,7 @@ class ShardAdmin:
                 if not is_started(listing):
                     raise
         if listing.reshard is not None:
-            echo(f"a reshard to {_count(shard_count, 'shard')} is already in progress")
+            echo(f"a reshard to {format_count(shard_count, 'shard')} is already in progress")
 
 
 def _leads_to(listing: ShardList, shard_count: int) -> bool:
@@ -215,11 +215,7 @@ def _node_obstacles(listing: ShardList) -> list[str]:
 
 
 def _name_shards(shards: Sequence[ShardStatus]) -> str:
-    return f"shard{'s' * (len(shards) > 1)} {', '.join(str(shard.shard) for shard in shards)}"
-
-
-def _count(number: int, noun: str) -> str:
-    return f"{number} {noun}{'s' * (number != 1)}"
+    return f"{pluralize(len(shards), 'shard')} {', '.join(str(shard.shard) for shard in shards)}"
 
 
 def _run_change(
@@ -279,12 +275,11 @@ def list_shards(endpoints: Endpoints, as_json: bool) -> None:
         return
     echo(f"{_shard_table(listing, load)}\n\n{_node_table(listing)}")
     fewest = min(len(shard.replicas) - len(shard.adding) + len(shard.removing) for shard in listing.shards)
-    notes = [
-        f"replication factor {listing.replica_count}; every shard tolerates {_count((fewest - 1) // 2, 'failure')}"
-    ]
+    failures = format_count((fewest - 1) // 2, "failure")
+    notes = [f"replication factor {listing.replica_count}; every shard tolerates {failures}"]
     notes += [f"leaders are kept in the zone {listing.leader_zone}"] if listing.leader_zone else []
     if (reshard := listing.reshard) is not None:
-        target = _count(reshard.shard_count, "shard")
+        target = format_count(reshard.shard_count, "shard")
         notes.append(f"resharding to {target}: {reshard.moved_slots} of {reshard.total_slots} slots have moved")
         notes += ["the reshard is cancelled, and ends after its current batch"] * reshard.is_cancelled
     if (recovery := listing.recovery) is not None and not recovery.is_finished:
@@ -362,7 +357,7 @@ def reshard(
             endpoints,
             lambda admin, _: admin.request("reshard", {"cancel": True}),
             lambda now: Remaining("finishing the current batch") if now.reshard and now.reshard.is_cancelled else None,
-            lambda now: f"the reshard was cancelled; the cluster has {_count(len(now.shards), 'shard')}",
+            lambda now: f"the reshard was cancelled; the cluster has {format_count(len(now.shards), 'shard')}",
             None if no_wait else timeout_s,
         )
         return
@@ -371,13 +366,13 @@ def reshard(
     if replicas is not None and replicas < 3:
         risk = "loses its data with one disk" if replicas == 1 else "needs both for a quorum"
         echo(
-            f"warning: a shard with {_count(replicas, 'replica')} {risk}, and is unavailable during a restart. "
+            f"warning: a shard with {format_count(replicas, 'replica')} {risk}, and is unavailable during a restart. "
             "Use --replicas 3 to tolerate one failure.",
             err=True,
         )
 
     def describe(listing: ShardList) -> str:
-        lines = [f"the cluster has {_count(len(listing.shards), 'shard')}"]
+        lines = [f"the cluster has {format_count(len(listing.shards), 'shard')}"]
         if shards is not None and not _leads_to(listing, shards):
             raise CliError(f"the reshard was cancelled, or another one followed it; {lines[0]}.")
         if short := [shard for shard in listing.shards if len(shard.replicas) < (replicas or 0)]:
@@ -465,9 +460,10 @@ def drain(node: int, cancel: bool, no_wait: bool, timeout_s: float, endpoints: E
         if cancel or member is None:
             return None
         if member.replica_count:
-            return Remaining(f"node {node} still holds {_count(member.replica_count, 'replica')}")
+            return Remaining(f"node {node} still holds {format_count(member.replica_count, 'replica')}")
         if member.running_attempts:
-            return Remaining(f"node {node} is still running {_count(member.running_attempts, 'activity attempt')}")
+            attempts = format_count(member.running_attempts, "activity attempt")
+            return Remaining(f"node {node} is still running {attempts}")
         return Remaining(f"node {node} is handing off eventually consistent objects") if member.is_handing_off else None
 
     def describe(listing: ShardList) -> str:

@@ -37,6 +37,7 @@ from quorate.cli.common.exposure_check import (
 from quorate.cli.common.tables import format_bytes, render_table
 from quorate.cli.common.terminal import echo
 from quorate.common.security.certificate_identity import EXPIRY_WARNING_S
+from quorate.common.text import format_count, pluralize
 from quorate.net.wire.admin import EventualStatus, GroupStatus, Severity
 from quorate.node.config.protocols import CLUSTER_GROUP, format_protocols
 from quorate.node.monitoring.conditions import DIVERGED, PEER_UNREACHABLE
@@ -210,7 +211,7 @@ def _summarize_data_nodes(view: ClusterView, nodes: Collection[int]) -> str:
     held, led = [*map(len, shards)], [sum(group.role == "leader" for group in groups) for groups in shards]
     held_text, led_text = (" to ".join(map(str, sorted({min(counts), max(counts)}))) for counts in (held, led))
     return (
-        f"{len(nodes)} healthy data {'node is' if len(nodes) == 1 else 'nodes are'} not listed (see --all); "
+        f"{len(nodes)} healthy data {pluralize(len(nodes), 'node is', 'nodes are')} not listed (see --all); "
         f"shards per node: {held_text}, of which it leads {led_text}"
     )
 
@@ -249,7 +250,7 @@ def _format_eventual_table(view: ClusterView, omitted: Collection[int]) -> str:
 def _format_headline(view: ClusterView, cluster: str, protocol: str) -> str:
     count = len(view.nodes)
     voters = len(view.voters())
-    nodes = f"{count} node{'s' if count > 1 else ''}"
+    nodes = format_count(count, "node")
     if voters and voters != count:
         nodes += f", {voters} of them voting"
     leaders = {name: leadership for name, leadership in view.leaders().items() if shard_of(name) is None}
@@ -263,7 +264,7 @@ def _format_headline(view: ClusterView, cluster: str, protocol: str) -> str:
         summary = f"quorum unknown: this command could not reach {format_nodes(view.unqueried_nodes())}"
     elif leaderless:
         affected = f" for {' and '.join(leaderless)}" if has_many else ""
-        required = "a quorum" if ":" in protocol else f"{voters // 2 + 1} of {voters} voter{'s' if voters > 1 else ''}"
+        required = "a quorum" if ":" in protocol else f"{voters // 2 + 1} of {format_count(voters, 'voter')}"
         summary = f"NO QUORUM{affected}: no leader is followed by {required}"
     else:
         summary = ", ".join(
@@ -356,5 +357,5 @@ def _summarize_shards(shards: list[GroupStatus], highest_commits: dict[int, int]
     led = sum(group.role == "leader" for group in shards)
     lag = max(highest_commits[group.group] - group.applied_index for group in shards)
     snapshot_bytes = sum(group.snapshot_bytes for group in shards)
-    role = f"leads {led} of {len(shards)} shard{'s' if len(shards) > 1 else ''}"
+    role = f"leads {led} of {format_count(len(shards), 'shard')}"
     return role, f"{lag:,}", format_bytes(snapshot_bytes) if snapshot_bytes else "-"

@@ -47,6 +47,7 @@ from quorate.cli.common.terminal import echo
 from quorate.cli.ops.console import link_for_output
 from quorate.cli.ops.shard import ShardAdmin, reshard_progress
 from quorate.cli.run.supervisor import NodeLaunchSpec, Supervisor, tail
+from quorate.common.text import format_count
 from quorate.net.wire.admin import NodeStatus
 from quorate.node.config.address import Address
 from quorate.node.config.config import MAX_CORE_NODES, ConfigError, NodeConfig, SettingValue, make_config
@@ -202,7 +203,7 @@ async def run_cluster(
     # nohup sets SIGHUP to "ignore", and installing a handler would undo that.
     if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:
         loop.add_signal_handler(signal.SIGHUP, stop, signal.SIGHUP)
-    nodes = "1 node" if metadata.nodes == 1 else f"{metadata.nodes} nodes"
+    nodes = format_count(metadata.nodes, "node")
     print_line(f"Starting {nodes} of cluster {metadata.cluster} on {HOST} ...")
     monitor_task = asyncio.create_task(
         _monitor_cluster(cluster_dir, formation, configs, supervisor, format_next_steps, shards, replicas)
@@ -584,7 +585,7 @@ def _describe_role(status: NodeStatus, leaders: Mapping[str, int]) -> str:
     if any(shard_of(name) is not None for name in leaders):
         whole = [name for name in led_services if shard_of(name) is None]
         shards = len(led_services) - len(whole)
-        return "leads " + " and ".join([*whole, f"{shards} shard{'' if shards == 1 else 's'}"])
+        return "leads " + " and ".join([*whole, format_count(shards, "shard")])
     return f"leads {' and '.join(led_services)}" if 0 < len(led_services) < len(leaders) else status.role
 
 

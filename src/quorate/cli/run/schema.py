@@ -21,7 +21,7 @@ from quorate.cli.objects.session import RepairSession
 from quorate.cli.ops.member_change import submit_change
 from quorate.cli.run.serve import load_schema
 from quorate.common.docs_links import docs_help
-from quorate.common.text import escape_controls
+from quorate.common.text import escape_controls, format_count
 from quorate.net.wire.admin import ClientReport, RegisteredSchema, SchemaCheck
 
 CHECK_TIMEOUT_S = 30.0
@@ -106,7 +106,7 @@ def check(
         known = "has a new schema" if result.number is None else f"has schema {result.number}"
         echo(f"{file} is compatible with the stored data, and {known}")
         if report is not None:
-            echo(f"loaded {report.checked:,} object{'' if report.checked == 1 else 's'} without an error")
+            echo(f"loaded {format_count(report.checked, 'object')} without an error")
         if result.number is None or result.clients != ClientReport():
             _print_client_report(result.clients)
     if not result.compatible or (report is not None and report.failed):

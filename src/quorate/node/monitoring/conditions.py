@@ -12,6 +12,7 @@ from typing import Final
 
 from quorate.common.docs_links import docs_link
 from quorate.common.security.required_credentials import listener_of
+from quorate.common.text import pluralize
 from quorate.net.wire.admin import Condition, GroupStatus, HealthCheck, NodeStatus, Severity
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.monitoring.readiness import is_isolated, replica_duty, replica_states
@@ -279,7 +280,7 @@ def report_resync(node: int) -> Condition:
 def _network_conditions(status: NodeStatus) -> Iterator[Condition]:
     peers = [member for member in status.members if member.node != status.node and not member.leaving]
     if lost := [str(peer.node) for peer in peers if not peer.connected]:
-        names = f"node{'s' if len(lost) > 1 else ''} {', '.join(lost)}"
+        names = f"{pluralize(len(lost), 'node')} {', '.join(lost)}"
         yield PEER_UNREACHABLE.report(f"node {status.node} has no connection to {names}")
     if is_isolated(status):
         yield ISOLATED.report(f"node {status.node} is isolated: it reaches no leader on another node")

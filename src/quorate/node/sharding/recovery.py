@@ -25,6 +25,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
+from quorate.common.text import pluralize
 from quorate.consensus.api.replica import NodeId, Role
 from quorate.node.config.config import DEFAULT_REVISION_BUMP
 from quorate.node.replication.messages import ReplicaReport, ServiceReport
@@ -164,7 +165,7 @@ def plan_recovery(store: ClusterStore, reports: Reports, nodes: Collection[NodeI
         advice = "; to retire a node that is down, use `quorate member replace` or `quorate member remove`"
         return RecoveryPlan(None, [f"nothing to recover: every shard has a quorum{advice if lost else ''}"])
     if lost:
-        names = f"node{'s' * (len(lost) > 1)} {format_ids([*lost])}"
+        names = f"{pluralize(len(lost), 'node')} {format_ids([*lost])}"
         lines.append(f"the data directories of {names} will be rejected from now on")
     return RecoveryPlan(FenceNodes(lost, revision_bump), lines)
 

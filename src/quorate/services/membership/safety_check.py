@@ -13,8 +13,10 @@ from typing import Final, TypeAlias
 
 import msgspec
 
+from quorate.common.text import format_count, pluralize
 from quorate.net.wire.admin import QuorumSummary
 from quorate.services.membership.commands import NO_NODE, Add, Drain, Member, Promote, Remove, VersionReached
+from quorate.services.membership.group_registry import format_ids
 from quorate.services.membership.store import ClusterStore
 
 MAX_LAG_ENTRIES: Final = 1_000
@@ -201,7 +203,7 @@ def _transfer_problem(
 ) -> str | None:
     member = state.member(target)
     if member is None:
-        return f"there is no node {target}; the members are {_format_ids(sorted(state.members))}"
+        return f"there is no node {target}; the members are {format_ids(sorted(state.members))}"
     if not member.voter:
         return f"node {target} is a learner: only a voter can lead"
     if target not in reachable:
@@ -217,15 +219,15 @@ def _quorum_danger(before: QuorumSummary, after: QuorumSummary, reachable: Colle
     reachable_voters = [node for node in after.voters if node in reachable]
     if after.spare < 0:
         return (
-            f"the quorum would be lost: of the voters {_format_ids(after.voters)}, only "
-            f"{_format_ids(reachable_voters)} can be reached, and {after.quorum} are needed. Writes, session "
+            f"the quorum would be lost: of the voters {format_ids(after.voters)}, only "
+            f"{format_ids(reachable_voters)} can be reached, and {after.quorum} are needed. Writes, session "
             f"keep-alives and membership changes would fail until {_format_nodes(after.unreachable)} came back, and "
             "this change itself could not complete"
         )
     if after.spare == 0 and before.spare > 0:
         return (
-            f"no further failure would be tolerated: the voters would be {_format_ids(after.voters)}, and all "
-            f"reachable ones ({_format_ids(reachable_voters)}) would be needed. If one of them stopped, writes and "
+            f"no further failure would be tolerated: the voters would be {format_ids(after.voters)}, and all "
+            f"reachable ones ({format_ids(reachable_voters)}) would be needed. If one of them stopped, writes and "
             f"membership changes would fail until it came back (the voters can now spare {before.spare})"
         )
     return None
@@ -281,7 +283,7 @@ def _describe_change(state: ClusterStore, new_state: ClusterStore, change: Add |
         f"node {node} would be removed permanently: to rejoin, it must be added again with an empty data directory"
     ]
     if shards := state.shards_to_drain(node):
-        lines.append(f"its {_format_count(len(shards), 'replica')} of shards would first move to other nodes")
+        lines.append(f"its {format_count(len(shards), 'replica')} of shards would first move to other nodes")
     member: Member = state.members[node]
     if member.is_data_node:
         lines[0] = f"node {node} would be removed: it is a data node, so the quorum would not change"
@@ -316,15 +318,15 @@ def _notes(before: QuorumSummary, after: QuorumSummary, shard_spares: Sequence[i
 
 
 def _format_summary(name: str, summary: QuorumSummary) -> str:
-    parts = [f"voters {_format_ids(summary.voters)}"]
+    parts = [f"voters {format_ids(summary.voters)}"]
     if summary.learners:
-        parts.append(f"learners {_format_ids(summary.learners)}")
+        parts.append(f"learners {format_ids(summary.learners)}")
     parts += [
         f"quorum {summary.quorum} of {len(summary.voters)}",
-        f"tolerates {_format_count(summary.tolerated, 'failure')}",
+        f"tolerates {format_count(summary.tolerated, 'failure')}",
     ]
     if summary.unreachable:
-        parts.append(f"not reachable: {_format_ids(summary.unreachable)}")
+        parts.append(f"not reachable: {format_ids(summary.unreachable)}")
     return f"{name}: {'; '.join(parts)}"
 
 
@@ -334,19 +336,9 @@ def _format_margin(margin: int) -> str:
 
 def _format_lag(lag_entries: int | None) -> str:
     return (
-        "its lag is unknown"
-        if lag_entries is None
-        else f"it is {_format_count(lag_entries, 'entry', 'entries')} behind"
+        "its lag is unknown" if lag_entries is None else f"it is {format_count(lag_entries, 'entry', 'entries')} behind"
     )
 
 
-def _format_count(number: int, singular: str, plural: str = "") -> str:
-    return f"{number} {singular if number == 1 else plural or singular + 's'}"
-
-
 def _format_nodes(nodes: Sequence[int]) -> str:
-    return f"node{'s' if len(nodes) > 1 else ''} {_format_ids(nodes)}"
-
-
-def _format_ids(nodes: Sequence[int]) -> str:
-    return ", ".join(map(str, nodes)) or "none"
+    return f"{pluralize(len(nodes), 'node')} {format_ids(nodes)}"

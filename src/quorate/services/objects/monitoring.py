@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
+from quorate.common.text import format_count
 from quorate.net.wire.admin import Condition, HealthCheck, NodeStatus, SchemaStatus, Severity
 from quorate.objects.protocol.task_info import FAILING_ATTEMPTS, OVERDUE_AFTER_S
 from quorate.services.monitoring import ConditionType, MetricSpec, ServiceMonitoring
@@ -96,10 +97,10 @@ TASKS_OVERDUE: Final = ConditionType(
 def _find_task_conditions(status: NodeStatus, service: str) -> Iterator[Condition]:
     led = [group for group in status.groups if group.service == service and group.leader == status.node]
     if count := sum(int(group.store.get("failing_tasks", 0)) for group in led):
-        subject = "1 task keeps" if count == 1 else f"{count:,} tasks keep"
+        subject = format_count(count, "task keeps", "tasks keep")
         yield TASKS_FAILING.report(f"{subject} failing on node {status.node}", service)
     if count := sum(int(group.frontend.get("overdue_tasks", 0)) for group in led):
-        subject = "1 task is" if count == 1 else f"{count:,} tasks are"
+        subject = format_count(count, "task is", "tasks are")
         yield TASKS_OVERDUE.report(f"{subject} overdue on node {status.node}", service)
 
 

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from quorate.common.text import format_count
 from quorate.simulation.runner.campaign import CampaignTotals, PlanRunner, Summary, summarize_result
 from quorate.simulation.runtime.plan import Injection, Outage, Plan, RunResult
 from quorate.simulation.runtime.violation import Violation
@@ -149,12 +150,10 @@ def command_for_plan_file(file: Path) -> str:
 
 def describe_size(plan: Plan) -> str:
     """Return a one-line description of a plan's size: its faults, clients, operations, duration and outages."""
-    operations = "" if plan.max_operations is None else f" with {_pluralize(plan.max_operations, 'operation')} each"
-    outages = f", {_pluralize(len(plan.outages), 'outage')}" if plan.outages else ""
-    return (
-        f"{_pluralize(len(plan.injections), 'fault')}, {_pluralize(len(plan.active_clients()), 'client')}{operations}, "
-        f"{plan.duration_s:g} s{outages}"
-    )
+    operations = "" if plan.max_operations is None else f" with {format_count(plan.max_operations, 'operation')} each"
+    outages = f", {format_count(len(plan.outages), 'outage')}" if plan.outages else ""
+    faults, clients = format_count(len(plan.injections), "fault"), format_count(len(plan.active_clients()), "client")
+    return f"{faults}, {clients}{operations}, {plan.duration_s:g} s{outages}"
 
 
 def describe_injection(injection: Injection) -> str:
@@ -167,10 +166,6 @@ def describe_injection(injection: Injection) -> str:
 def describe_outage(outage: Outage) -> str:
     core_faults = f", after {outage.core_faults_s:g} s of faults in the core" if outage.core_faults_s else ""
     return f"{outage.kind} outage for {outage.for_s:g} s, target {outage.target}{core_faults}"
-
-
-def _pluralize(number: int, noun: str) -> str:
-    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
 # --- violations ----------------------------------------------------------------------------------
@@ -232,9 +227,9 @@ def coverage_rows(totals: CampaignTotals, names: Iterable[str]) -> list[list[str
 def render_totals(totals: CampaignTotals, real_s: float) -> str:
     """Return the one-line summary of a campaign that took `real_s` seconds of real time."""
     speed = totals.simulated_s / real_s if real_s else 0.0
-    verdict = _pluralize(len(totals.failures), "violation") if totals.failures else "no violation"
+    verdict = format_count(len(totals.failures), "violation") if totals.failures else "no violation"
     return (
-        f"{_pluralize(totals.runs, 'run')}, {totals.simulated_s:.0f} simulated s in {real_s:.1f} s "
+        f"{format_count(totals.runs, 'run')}, {totals.simulated_s:.0f} simulated s in {real_s:.1f} s "
         f"({speed:.1f} per s), digest {totals.digest()[:16]}: {verdict}"
     )
 

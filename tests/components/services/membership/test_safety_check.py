@@ -61,7 +61,7 @@ def test_promoting_a_caught_up_learner_is_safe(voters: int, spare: int) -> None:
 def test_promoting_an_unreachable_or_lagging_learner_is_dangerous() -> None:
     harness = with_learner(2)
     assert "node 9 cannot be reached: its promotion would wait" in str(assess(harness, Promote(0, 9), down=(9,)).danger)
-    for lag_entries, expected_text in ((MAX_LAG_ENTRIES + 1, "1001 entries behind"), (None, "its lag is unknown")):
+    for lag_entries, expected_text in ((MAX_LAG_ENTRIES + 1, "1,001 entries behind"), (None, "its lag is unknown")):
         danger = assess(harness, Promote(0, 9), lag={9: lag_entries}).danger
         assert "has not caught up" in str(danger) and expected_text in str(danger)
     assert assess(harness, Promote(0, 9), lag={9: MAX_LAG_ENTRIES}).danger is None
@@ -144,5 +144,5 @@ def test_leadership_transfer_requires_a_reachable_caught_up_voter() -> None:
     assert assess(harness, Transfer(7)).problem == "there is no node 7; the members are 1, 2, 3, 9"
     assert assess(harness, Transfer(9)).problem == "node 9 is a learner: only a voter can lead"
     assert assess(harness, Transfer(3), down=(3,)).problem == "node 3 cannot be reached"
-    assert "1001 entries behind" in str(assess(harness, Transfer(3), lag={3: MAX_LAG_ENTRIES + 1}).problem)
+    assert "1,001 entries behind" in str(assess(harness, Transfer(3), lag={3: MAX_LAG_ENTRIES + 1}).problem)
     assert "its lag is unknown" in str(assess(harness, Transfer(3), lag={3: None}).problem)
