@@ -1,4 +1,4 @@
-"""Keeps the passwords in addresses out of errors and logs, even if an address is mistyped.
+"""Splits and joins addresses, and keeps their passwords out of errors and logs, even if an address is mistyped.
 
 A parser cannot find the password in an invalid address. `show_address` therefore shows only the text that it recognizes
 as harmless. Parsers must also reject an address whose host or port may be a part of a password, because connection
@@ -73,6 +73,19 @@ def split_addresses(text: str) -> list[str]:
         if may_start_password or (may_end_password and not has_first_credentials):
             return [text]
     return items
+
+
+def split_host_port(address: str) -> tuple[str, int]:
+    """Split `host:port` or `[ipv6]:port` into a socket address. Raise `ValueError` if the host or port is missing."""
+    host, _, port = address.rpartition(":")
+    if not host or not port.isdecimal():
+        raise ValueError(f"expected host:port, found {show_address(address)!r}")
+    return host.strip("[]"), int(port)
+
+
+def join_host_port(host: str, port: int) -> str:
+    """Return `host:port`, with an IPv6 host in brackets."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def split_url(url: str) -> SplitResult:

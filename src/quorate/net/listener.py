@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, Final
 
+from quorate.common.addresses import join_host_port
 from quorate.common.forks import release_in_child
 from quorate.common.runtime.log_throttle import RejectionLogThrottle
 from quorate.common.runtime.scheduler import Priority, Worker
@@ -181,7 +182,7 @@ def explain_bind_error(protocol: str, address: tuple[Any, ...]) -> Iterator[None
         yield
     except OSError as error:
         host, port = address[:2]
-        name = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        name = join_host_port(host, port)
         # The event loops put their own text into `strerror`. A failed lookup has a number that is not an errno.
         is_system_error = not isinstance(error, socket.gaierror)
         reason = os.strerror(error.errno).lower() if error.errno and is_system_error else error.strerror or error

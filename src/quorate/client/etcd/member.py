@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from quorate.client.etcd.errors import is_learner_rejection, is_no_leader
 from quorate.client.etcd.watch import REQUIRE_LEADER
+from quorate.common.addresses import split_host_port
 from quorate.net.failover import OUTCOME_WAIT_S, STAGGER_S, Health, Node
 from quorate.net.grpc.client.channel import Channel
 from quorate.net.grpc.status import Code, GrpcError
@@ -30,11 +31,8 @@ class Member(Node):
     """One address of the cluster. Its first probe opens the channel that calls then use."""
 
     def __init__(self, endpoint: str, tls: ssl.SSLContext | None) -> None:
-        host, _, port = endpoint.rpartition(":")
-        if not host or not port.isdigit():
-            raise ValueError(f"endpoint {endpoint!r}: expected host:port")
-        self._address = (host.strip("[]"), int(port))
-        super().__init__(f"{self._address[0]}:{port}")
+        host, port = self._address = split_host_port(endpoint)
+        super().__init__(f"{host}:{port}")
         self._tls = tls
         self._addresses = AddressRotation()
         self.channel = Channel(*self._address, tls)

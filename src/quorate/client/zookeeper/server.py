@@ -11,6 +11,7 @@ import ssl
 from collections.abc import Callable
 
 from quorate.client.zookeeper.connection import ZooKeeperConnection
+from quorate.common.addresses import split_host_port
 from quorate.net.failover import STAGGER_S, Node
 from quorate.net.resolver import connect_by_name
 
@@ -20,11 +21,8 @@ class Server(Node):
 
     def __init__(self, endpoint: str, tls: ssl.SSLContext | None, needs_probes: Callable[[Server], bool]) -> None:
         """While `needs_probes` returns false, the server counts as healthy and is sent no probe."""
-        host, _, port = endpoint.rpartition(":")
-        if not host or not port.isdigit():
-            raise ValueError(f"hosts: expected host:port, found {endpoint!r}")
-        self.address = (host.strip("[]"), int(port))
-        super().__init__(f"{self.address[0]}:{port}")
+        host, port = self.address = split_host_port(endpoint)
+        super().__init__(f"{host}:{port}")
         self._tls = tls
         self._needs_probes = needs_probes
         self.connection: ZooKeeperConnection | None = None

@@ -13,6 +13,7 @@ from typing import Final
 import h11
 import msgspec
 
+from quorate.common.addresses import join_host_port
 from quorate.net.failover import AbandonedError
 from quorate.net.http1.cluster_check import CLUSTER_HEADER, CLUSTER_PATH, WrongClusterError
 from quorate.net.http1.fast_path import encode_head, parse_simple_response
@@ -70,7 +71,7 @@ class HttpClient:
     """Sends concurrent HTTP/1.1 requests to one server, each on its own pooled connection."""
 
     def __init__(self, host: str, port: int, tls: ssl.SSLContext | None = None) -> None:
-        self.host = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        self.host = join_host_port(host, port)
         self.url = f"{'http' if tls is None else 'https'}://{self.host}"
         self._address = (host, port)
         self._tls = tls

@@ -16,6 +16,7 @@ from functools import partial
 from time import perf_counter
 from typing import Any, cast
 
+from quorate.common.addresses import join_host_port
 from quorate.common.backoff import RetryDelays
 from quorate.common.runtime.framing import KEEP_ALIVE, FrameEncoder, FrameError
 from quorate.common.runtime.histogram import Histogram
@@ -318,7 +319,7 @@ class PeerLink:
         Any exception counts as a failed attempt, because a bad address can raise errors other than `OSError`.
         """
         loop, address = asyncio.get_running_loop(), self.address
-        address_text = f"[{address[0]}]:{address[1]}" if ":" in address[0] else f"{address[0]}:{address[1]}"
+        address_text = join_host_port(*address)
         try:
             ips = await resolve(address[0])
             self.ips = tuple(ips)

@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from quorate.common.addresses import show_address
+from quorate.common.addresses import join_host_port, show_address
 
 WILDCARD_HOSTS = frozenset({"0.0.0.0", "::"})
 """Hosts that mean "all interfaces". They are valid for listening but not for connecting."""
@@ -24,9 +24,7 @@ class Address(NamedTuple):
     port: int
 
     def __str__(self) -> str:
-        if self == NO_ADDRESS:
-            return ""
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        return "" if self == NO_ADDRESS else join_host_port(self.host, self.port)
 
 
 NO_ADDRESS = Address("", 0)

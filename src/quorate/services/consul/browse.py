@@ -14,6 +14,7 @@ from typing import Final
 
 import msgspec
 
+from quorate.common.addresses import join_host_port
 from quorate.common.runtime.scheduler import Priority
 from quorate.common.runtime.steps import STEP_ITEMS
 from quorate.services.common.browse import (
@@ -253,7 +254,7 @@ class ConsulBrowser:
         assert node is not None
         address = service.address or node.address
         if service.port:
-            address = f"[{address}]:{service.port}" if ":" in address else f"{address}:{service.port}"
+            address = join_host_port(address, service.port)
         checks: list[CheckView] = []
         for owner in ("", service.id):
             for check in catalog_rows.scan_checks(self._store, node.name, owner):

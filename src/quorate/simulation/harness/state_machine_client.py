@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from types import TracebackType
 from typing import Final, cast
 
+from quorate.common.addresses import split_host_port
 from quorate.common.duration import Duration, to_seconds
 from quorate.common.runtime.framing import FrameDecoder
 from quorate.common.runtime.random_source import RandomSource
@@ -36,7 +37,7 @@ class StateMachineClient:
     def __init__(self, servers: Sequence[str], random: RandomSource, timeout_s: Duration = 2.0) -> None:
         if not servers:
             raise ValueError("servers: expected at least one host:port")
-        self._servers = [_parse_address(server) for server in servers]
+        self._servers = [split_host_port(server) for server in servers]
         self._next_server = random.randrange(0, len(servers))
         self._timeout_s = to_seconds(timeout_s)
         self._connection: _Connection | None = None
@@ -165,8 +166,3 @@ class _Connection(asyncio.Protocol):
         for response in self._pending.values():
             if not response.done():
                 response.set_exception(OutcomeUnknown("the connection was lost"))
-
-
-def _parse_address(server: str) -> tuple[str, int]:
-    host, _, port = server.rpartition(":")
-    return host, int(port)

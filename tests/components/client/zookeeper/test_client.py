@@ -368,5 +368,5 @@ def test_client_skips_server_that_speaks_another_protocol() -> None:
 
 def test_invalid_hosts_are_rejected() -> None:
     for hosts in ([], ["localhost"], ["localhost:port"]):
-        with pytest.raises(ValueError, match="hosts: expected"):
+        with pytest.raises(ValueError, match=r"expected .*host:port"):
             ZooKeeperClient(hosts, random.Random(1))

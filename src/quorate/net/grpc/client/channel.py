@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
+from quorate.common.addresses import join_host_port
 from quorate.net.grpc.client.connection import ClientConnection, ClientStream
 from quorate.net.grpc.headers import CONTENT_TYPE, format_timeout
 from quorate.net.grpc.status import Code, GrpcError, NotSentError
@@ -44,7 +45,7 @@ class Channel:
     def __init__(self, host: str, port: int, tls: ssl.SSLContext | None = None, order: AddressOrder = list) -> None:
         self._host = host
         self._port = port
-        self._authority = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        self._authority = join_host_port(host, port)
         self._tls = tls
         self.order = order
         self._metadata: tuple[tuple[str, str], ...] = ()

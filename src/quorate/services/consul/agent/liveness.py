@@ -21,6 +21,7 @@ import uuid
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
+from quorate.common.addresses import split_host_port
 from quorate.common.runtime.log_throttle import LogLimiter
 from quorate.consensus.api.replica import NodeId
 from quorate.services.consul.agent.own_address import OwnAddress
@@ -190,9 +191,9 @@ class Liveness(Component):
         if config.cluster is None:
             return config.host, config.port
         for member in config.cluster.members():
-            host, _, port = member.address.rpartition(":")
-            if member.node == self.backend.group.node_id and port.isdigit():
-                return host.strip("[]"), int(port)
+            if member.node == self.backend.group.node_id:
+                with contextlib.suppress(ValueError):
+                    return split_host_port(member.address)
         return None
 
     def _obsolete_agents(self) -> list[str]:

@@ -12,6 +12,7 @@ import logging
 import socket
 from typing import Final
 
+from quorate.common.addresses import split_host_port
 from quorate.common.runtime.log_throttle import LogLimiter
 from quorate.common.security.ip_addresses import parse_ip
 from quorate.net.resolver import resolve
@@ -83,11 +84,11 @@ class OwnAddress:
         if cluster is None:
             return None
         for member in cluster.members():
-            host, _, port = member.address.rpartition(":")
             with contextlib.suppress(OSError, ValueError):
-                for address in filter(_is_routable, await resolve(host.strip("[]"))):
+                host, port = split_host_port(member.address)
+                for address in filter(_is_routable, await resolve(host)):
                     with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM) as udp:
-                        udp.connect((address, int(port)))  # This chooses a route, and sends nothing.
+                        udp.connect((address, port))  # This chooses a route, and sends nothing.
                         return str(udp.getsockname()[0])
         return None
 

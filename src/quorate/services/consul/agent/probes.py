@@ -25,7 +25,7 @@ from urllib.parse import SplitResult, quote, unquote, urljoin
 
 import h11
 
-from quorate.common.addresses import is_host_ambiguous, show_address, split_url
+from quorate.common.addresses import is_host_ambiguous, join_host_port, show_address, split_url
 from quorate.common.security.outbound_policy import DestinationRefused
 from quorate.common.security.tls_context import default_context
 from quorate.net.grpc.status import GrpcError
@@ -197,7 +197,7 @@ async def _probe_tcp(probe: TcpProbe, connect: _Connect, pace: Pace) -> Outcome:
         if probe.type == "h2ping":
             await exchange.ping()
             return Outcome("passing", "HTTP2 ping was successful")
-        authority = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        authority = join_host_port(host, port)
         authority = quote(probe.server_name if tls and probe.server_name else authority, safe=":[]")
         service = probe.address.partition("/")[2]
         if not service.isprintable():  # Line breaks could make the request valid in another protocol.

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
+from quorate.common.addresses import split_host_port
 from quorate.net.http1.client import HttpClient
 from quorate.simulation.harness.workload import ClientWorld, Workload, is_variant_seed
 from quorate.simulation.workloads.activities import ActivityClient
@@ -70,7 +71,7 @@ class WorkloadClient(ActivityClient):
         """Whether all nodes act as one agent, which must never fail."""
         self.server = self.random.choice(world.servers)
         servers = [*world.servers, *(host.address for host in agents.hosts)]
-        self._pools = {server: HttpClient(host_of(server), int(server.rpartition(":")[2])) for server in servers}
+        self._pools = {server: HttpClient(*split_host_port(server)) for server in servers}
         self._call_count = 0
 
     def call_count(self) -> int:
@@ -127,10 +128,6 @@ class WorkloadClient(ActivityClient):
     async def close(self) -> None:
         for pool in self._pools.values():
             await pool.close()
-
-
-def host_of(server: str) -> str:
-    return server.rpartition(":")[0]
 
 
 def kv_operation(verb: str, key: str, value: str | None = None, **fields: object) -> dict[str, object]:

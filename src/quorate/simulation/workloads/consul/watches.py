@@ -11,8 +11,9 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from quorate.common.addresses import split_host_port
 from quorate.simulation.harness.cluster import client_host
-from quorate.simulation.workloads.consul.client import CONSISTENT, DEFAULT, STALE, Reply, WorkloadClient, host_of
+from quorate.simulation.workloads.consul.client import CONSISTENT, DEFAULT, STALE, Reply, WorkloadClient
 from quorate.simulation.workloads.consul.values import delete_keys, put_key, read_keys
 
 WAIT_S: Final = 30.0
@@ -116,7 +117,7 @@ def _reachability(client: WorkloadClient, server: str) -> Callable[[], bool]:
 
     Packet loss or a reboot can stall one connection while others work, and a client cannot see either.
     """
-    simulation, hosts = client.simulation, (client_host(client.number), host_of(server))
+    simulation, hosts = client.simulation, (client_host(client.number), split_host_port(server)[0])
     machine = simulation.machines.get(hosts[1])
 
     def is_lossless() -> bool:

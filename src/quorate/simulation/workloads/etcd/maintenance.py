@@ -13,6 +13,7 @@ from typing import Final, TypeVar
 
 from quorate.checking.etcd.records import ALL_KEYS, Call, LockAcquisition
 from quorate.client.etcd.auth import Authenticator
+from quorate.common.addresses import split_host_port
 from quorate.net.grpc.client.channel import Channel
 from quorate.net.grpc.status import GrpcError
 from quorate.net.wire.etcd import etcd_pb2 as pb
@@ -186,8 +187,7 @@ async def use_lock_service(client: WorkloadClient) -> None:
 
 async def call_random_member(client: WorkloadClient, send: Callable[[Channel], Awaitable[T]]) -> T | None:
     """Run `send` on a new connection to a random member. Return `None` on an error or a timeout."""
-    host, _, port = client.random.choice(client.shared.workload.servers).rpartition(":")
-    channel = Channel(host, int(port))
+    channel = Channel(*split_host_port(client.random.choice(client.shared.workload.servers)))
     client.etcd.call_count += 1
     try:
         async with asyncio.timeout(CALL_TIMEOUT_S + ACQUIRE_TIMEOUT_S):

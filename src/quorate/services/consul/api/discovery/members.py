@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from quorate.common.addresses import join_host_port
 from quorate.common.runtime.scheduler import Priority
 from quorate.common.runtime.steps import Steps
 from quorate.net.http1.messages import Response
@@ -67,7 +68,7 @@ def self_json(backend: Backend, agent: Agent) -> Json:
     datacenter, has_acls = backend.settings.datacenter, bool(backend.component(TokenResolver).mode)
     node, is_server = agent.node, not agent.node.is_client
     dns = backend.config.extra_addresses.get("dns", ())
-    dns_addresses = [f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in dns]
+    dns_addresses = [join_host_port(host, port) for host, port in dns]
     config = {
         "Datacenter": datacenter,
         "PrimaryDatacenter": datacenter,
