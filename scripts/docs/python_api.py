@@ -112,6 +112,8 @@ def complete_class(cls: Class, path: str) -> None:
         for name, member in list(owner.members.items()):
             if not name.startswith("_") and isinstance(member, Attribute) and (method := unwrap(member)) is not None:
                 owner.set_member(name, method)
+            elif isinstance(member, Function):
+                copy_docstring(member)
     if cls.docstring is None:
         return
     cls.docstring.value = GUARANTEES_LINK.sub("", original := cls.docstring.value)
@@ -120,6 +122,14 @@ def complete_class(cls: Class, path: str) -> None:
     twin = cls.module.members.get(f"Async{cls.name}")
     if twin is not None and f"quorate.{twin.name}" not in documented_paths():
         cls.docstring.value += "\n\n" + asyncio_note(cls, resolve(twin), path.rpartition(".")[0])
+
+
+def copy_docstring(method: Function) -> None:
+    """Give a method with a decorator such as `@documented_like(AsyncObjects.call)` the docstring that it names."""
+    for decorator in method.decorators:
+        if isinstance(call := decorator.value, ExprCall) and str(call.function) == "documented_like":
+            source = method.module[str(call.arguments[0])].docstring
+            method.docstring = Docstring(source.value, parent=method, parser=source.parser)
 
 
 def unwrap(attribute: Attribute) -> Function | None:

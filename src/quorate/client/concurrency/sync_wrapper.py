@@ -7,7 +7,8 @@ class Counter(SyncWrapper[AsyncCounter]):
     add = blocking(AsyncCounter.add)
 ```
 
-Each generated method has the signature, type hints and docstring of the asynchronous method.
+Each generated method has the signature, type hints and docstring of the asynchronous method. A method that needs its
+own signature or body takes only the docstring, with `documented_like`.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from quorate.client.concurrency.redirection import Redirection
 A = TypeVar("A")
 A_co = TypeVar("A_co", covariant=True)
 F = TypeVar("F", bound="SyncWrapper[Any]")
+M = TypeVar("M", bound=Callable[..., Any])
 R = TypeVar("R")
 P = ParamSpec("P")
 
@@ -79,6 +81,16 @@ class SyncWrapper(Generic[A_co]):
 
     def _recreate(self) -> tuple[A_co, Portal]:
         return (self._wrapped, self._portal) if self._factory is None else self._factory()
+
+
+def documented_like(source: Callable[..., Any]) -> Callable[[M], M]:
+    """Return a decorator that gives a blocking method the docstring of the asynchronous method `source`."""
+
+    def copy_docstring(method: M) -> M:
+        method.__doc__ = source.__doc__
+        return method
+
+    return copy_docstring
 
 
 def blocking(

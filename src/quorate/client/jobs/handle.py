@@ -11,7 +11,7 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar, cast
 
 import msgspec
 
-from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking
+from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, documented_like
 from quorate.client.etcd.errors import EtcdClientError
 from quorate.client.jobs.function_job import FunctionPolicy, stored_function_id
 from quorate.client.kv.expiry import expiry_leases
@@ -262,16 +262,8 @@ class JobHandle(SyncWrapper[AsyncJobHandle[R]]):
     wait = blocking(AsyncJobHandle[Any].wait)
     cancel = blocking(AsyncJobHandle[Any].cancel, is_write=True)
 
+    @documented_like(AsyncJobHandle.result)
     def result(self, timeout: Duration | None = None) -> R:
-        """Wait as `wait` does, with the same exceptions, and return the function's result.
-
-        Args:
-            timeout: Seconds to wait. `None` waits forever, even through outages; 0 checks once.
-
-        Raises:
-            ResultNotKept: The function has no `keep_result`, or the result has expired.
-            ValueError: The result does not match the function's return type.
-        """
         # Decode in the caller's thread, because validators may block, use a database connection or call the client.
         return self._wrapped._decode_result(self._current_portal.run(self._wrapped._read_result(timeout)))
 

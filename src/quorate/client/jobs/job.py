@@ -33,7 +33,7 @@ from quorate.client.concurrency.cancel_scope import CancelScope
 from quorate.client.concurrency.handoff import AcquisitionHandoff, Release, current_statement, tracked_exit
 from quorate.client.concurrency.portal import Portal
 from quorate.client.concurrency.shutdown_signals import ShutdownWatch
-from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking
+from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, documented_like
 from quorate.client.etcd.errors import STORAGE_ERRORS, EtcdClientError
 from quorate.client.recipes.wait_queue import REJECTED_RETRY_DELAY_S, recipe_prefix
 from quorate.client.shared.context import ClientContext
@@ -431,14 +431,8 @@ class Job(SyncWrapper[AsyncJob]):
         """The payload that was passed to `put`: bytes, text or a decoded JSON value."""
         return self._wrapped.value
 
+    @documented_like(AsyncJob.json)
     def json(self, as_type: type[T]) -> T:
-        """Return the payload converted to a type, such as `datetime`, `list[UUID]` or a dataclass.
-
-        The fields that were unset in a pydantic model are unset again.
-
-        Raises:
-            ValueError: The payload does not match the type, or a field seems to have been renamed.
-        """
         return self._wrapped.json(as_type)
 
     @property

@@ -44,7 +44,7 @@ from typing import Any, Final, ParamSpec, Self, TypeVar, overload
 
 from quorate.client.concurrency.handoff import AcquisitionHandoff
 from quorate.client.concurrency.shutdown_signals import ShutdownWatch
-from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, wrapping
+from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, documented_like, wrapping
 from quorate.client.etcd.errors import EtcdClientError
 from quorate.client.jobs.administration import AsyncQueueAdmin
 from quorate.client.jobs.function_job import FunctionPolicy
@@ -418,25 +418,11 @@ class Queue(SyncWrapper[AsyncQueue]):
     @overload
     def submit(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> JobHandle[R]: ...
 
+    @documented_like(AsyncQueue.submit)
     def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> JobHandle[Any]:
-        """Add a job that calls a function in `quorate worker`. Use `options` for a delay or a priority.
-
-        Args:
-            function: A blocking or async function that is decorated with `@quorate.activity`.
-            *args: Positional arguments for the function.
-            **kwargs: Keyword arguments for the function.
-
-        Returns:
-            A handle for the job's status and result.
-
-        Raises:
-            TypeError: The function is not an activity, or the arguments do not match its annotations.
-            ValueError: The arguments exceed 256 KiB when encoded.
-            Refused: The job was not added.
-            OutcomeUnknown: No response arrived in time, so the job may have been added.
-        """
         return self.options().submit(function, *args, **kwargs)
 
+    @documented_like(AsyncQueue.put_many)
     def put_many(
         self,
         values: Iterable[Any],
@@ -446,19 +432,6 @@ class Queue(SyncWrapper[AsyncQueue]):
         dedup_ids: Iterable[DedupId | None] | None = None,
         dedup_window: Duration = DEDUP_WINDOW_S,
     ) -> list[str]:
-        """Add several jobs in order, and return their IDs. The other arguments are those of `put`.
-
-        Up to 100 jobs with a total of 1 MiB are added atomically; a job with a deduplication ID counts twice. A longer
-        list is split into such groups, which are added one after another. With `dedup_ids`, one for each value, a
-        failed call can safely be repeated.
-
-        Raises:
-            TypeError: A value is neither bytes nor JSON-serializable. No job was added.
-            ValueError: A value is too large, or another argument is invalid. No job was added.
-            Refused: No job was added.
-            OutcomeUnknown: The first group may have been added.
-            PartiallyEnqueued: A later group failed. This is a subclass of `OutcomeUnknown`.
-        """
         # Iterate in the caller's thread, because a generator may block, use a database connection or call the client.
         values = _to_list("values", values)
         dedup_ids = None if dedup_ids is None else _to_list("dedup_ids", dedup_ids)

@@ -34,7 +34,13 @@ import msgspec
 from quorate.client.concurrency.lazy_results import lazy_results
 from quorate.client.concurrency.portal import Portal
 from quorate.client.concurrency.redirection import default_address
-from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, blocking_page_iterator, wrapping
+from quorate.client.concurrency.sync_wrapper import (
+    SyncWrapper,
+    blocking,
+    blocking_page_iterator,
+    documented_like,
+    wrapping,
+)
 from quorate.client.objects.errors import CALLED_MODULE, TaskNotFound
 from quorate.client.objects.inline_sender import InlineSender
 from quorate.client.objects.node_pool import DEFAULT_ADDRESS, EventualConsistency, HttpClientFactory, NodePool
@@ -579,7 +585,7 @@ class AsyncObjects:
         await self._write(cls, "DELETE", path, key, b"", consistency, own_key)
 
     def watch(self, cls: type[O], key: str) -> AsyncObjectWatch[O]:
-        """Follow an object, for example `async for order in shop.watch(Order, "1001")`.
+        """Follow an object with `for` or `async for`, as in `for order in shop.watch(Order, "1001")`.
 
         The watch yields the current state, and then the latest committed state after each change. It may skip
         revisions, but never goes backwards and never misses the final state. If a node fails, it continues on another.
@@ -823,23 +829,12 @@ class Objects(SyncWrapper[AsyncObjects]):
         ```
     """
 
+    @documented_like(AsyncObjects.__init__)
     def __init__(
         self,
         address: str | Sequence[str] | None = None,
         **options: Unpack[ObjectsOptions],
     ) -> None:
-        """Create a client without connecting yet.
-
-        Args:
-            address: The URL of one or more nodes, from which the client discovers the others. Defaults to the
-                environment variable `QUORATE_OBJECTS_URL`, and then to `http://localhost:8000`.
-            **options: TLS, authentication and timeout settings. See `ObjectsOptions`.
-
-        Raises:
-            ValueError: The address, the timeout or the consistency level is invalid.
-            TypeError: An option is unknown.
-            OSError: A certificate file cannot be read.
-        """
         self._make_client = partial(_InlineObjects, address, **options)
         super().__init__(*self._recreate())
         self._make_client.keywords.pop("random", None)  # A forked child must not repeat the request ids.
@@ -879,33 +874,11 @@ class Objects(SyncWrapper[AsyncObjects]):
         self, method: Callable[..., R], key: str, /, *args: Any, idempotency_key: str | None, **kwargs: Any
     ) -> R: ...
 
+    @documented_like(AsyncObjects.call)
     def call(self, method: Callable[..., R], key: str, /, *args: Any, **kwargs: Any) -> R:
-        """Call a method of an object, for example `call(Stock.take, "apples", 3)`.
-
-        Args:
-            method: The method, accessed through its class.
-            key: The object's key.
-            *args: Positional arguments for the method.
-            **kwargs: Keyword arguments for the method. `idempotency_key` and `retry_failed` are the options of
-                `with_options`, unless it has parameters with these names.
-
-        Returns:
-            The method's return value.
-
-        Raises:
-            ObjectNotFound: The object does not exist, and a field has no default. Otherwise, it is created on first
-                use.
-            ObjectError: The method raised this error, and nothing was changed.
-            CallFailed: The method raised another exception or exceeded a resource limit.
-            InvalidCommand: The method, the key or the arguments are invalid, so the call was not executed.
-            Refused: The call was not executed, and can be retried.
-            OutcomeUnknown: No response arrived within the timeout, so the call may have been executed.
-            VersionRefused: The call was not executed, because it would reset a field that this program lacks, or a
-                class in its return type has another version.
-            VersionMismatch: The call was executed, but its result does not match the declared return type.
-        """
         return self._current_portal.run_inline(self._wrapped.call(method, key, *args, **kwargs), is_write=True)
 
+    @documented_like(AsyncObjects.call_with)
     def call_with(
         self,
         consistency: EventualConsistency,
@@ -915,24 +888,6 @@ class Objects(SyncWrapper[AsyncObjects]):
         *args: P.args,
         **kwargs: P.kwargs,
     ) -> R:
-        """Call a method of an eventually consistent object at a level, as in `call_with("quorum", Cart.add, "ann", 7)`.
-
-        Args:
-            consistency: `"one"`, `"session"`, `"quorum"` or `"all"`. See `ObjectsOptions.eventual_consistency`.
-            method: The method, accessed through its class.
-            key: The object's key.
-            *args: Positional arguments for the method.
-            **kwargs: Keyword arguments for the method.
-
-        Returns:
-            The method's return value.
-
-        Raises:
-            Unavailable: Too few replicas were reachable, so the call was not executed.
-            SessionLost: Writes that this client has seen were lost, so the call was not executed.
-            OutcomeUnknown: The call may have been executed, and calling again could apply it twice.
-            QuorateError: The other errors are those of `call`.
-        """
         return self._current_portal.run(
             self._wrapped.call_with(consistency, method, key, *args, **kwargs), is_write=True
         )
@@ -947,66 +902,16 @@ class Objects(SyncWrapper[AsyncObjects]):
         self, function: Callable[..., Awaitable[R]], /, *args: Any, idempotency_key: str | None, **kwargs: Any
     ) -> R: ...
 
+    @documented_like(AsyncObjects.run)
     def run(self, function: Callable[..., Awaitable[R]], /, *args: Any, **kwargs: Any) -> R:
-        """Run a transaction, for example `run(place_order, "ann", "apples", 3)`.
-
-        Args:
-            function: A function that is decorated with `quorate.transaction`.
-            *args: Positional arguments for the function, after its `Transaction` parameter.
-            **kwargs: Keyword arguments for the function. `idempotency_key` and `retry_failed` are the options of
-                `with_options`, unless it has parameters with these names.
-
-        Returns:
-            The function's return value.
-
-        Raises:
-            ObjectError: The transaction raised this error, and nothing was changed.
-            CallFailed: The transaction raised another exception or exceeded a resource limit.
-            InvalidCommand: The function is not a transaction that the cluster serves, or the arguments are invalid.
-            Refused: The transaction was not committed, and can be retried.
-            OutcomeUnknown: No response arrived within the timeout, so the transaction may have been committed.
-            VersionRefused: The transaction did not run, because it would reset a field that this program lacks, or a
-                class in its return type has another version.
-            VersionMismatch: The transaction was committed, but its result does not match the declared return type.
-        """
         return self._current_portal.run_inline(self._wrapped.run(function, *args, **kwargs), is_write=True)
 
+    @documented_like(AsyncObjects.with_options)
     def with_options(self, *, idempotency_key: str, retry_failed: bool = False) -> KeyedRequest:
-        """Return an object whose `call`, `run` and `delete` send a request with the caller's own idempotency key.
-
-        Requests with the same key take effect once, and all receive the first one's result or error, also in another
-        process. Use this form if the method or transaction has a parameter that is itself named `idempotency_key`.
-
-        Args:
-            idempotency_key: Identifies one request among those of all clients, with 1 to 255 printable ASCII
-                characters. The cluster remembers it for `objects.idempotency_retention_s`.
-            retry_failed: If an error is recorded for the key, run the call again and record the new result instead.
-                A recorded success is still returned, so the call takes effect at most once.
-        """
         return KeyedRequest(self, _validate_own_key(idempotency_key, retry_failed))
 
+    @documented_like(AsyncObjects.watch)
     def watch(self, cls: type[O], key: str) -> ObjectWatch[O]:
-        """Follow an object, for example `for order in shop.watch(Order, "1001")`.
-
-        The watch yields the current state, and then the latest committed state after each change. It may skip
-        revisions, but never goes backwards and never misses the final state. If a node fails, it continues on another.
-
-        A missing or deleted object has its defaults and revision 0, as for `get`. If a field has no default, the watch
-        waits until the object is created.
-
-        Args:
-            cls: The object's class, which must not be an `EventualObject`.
-            key: The object's key.
-
-        Returns:
-            An iterator over local copies of the object. It connects when the first one is requested.
-
-        Raises:
-            ObjectNotFound: The object was deleted, and a field has no default.
-            InvalidCommand: The key or the token is invalid, or the class cannot be read or watched.
-            VersionMismatch: The cluster's class has another version.
-            Unavailable: No node could serve the watch for the client's timeout.
-        """
         return wrapping(ObjectWatch[O], AsyncObjects.watch)(self, cls, key)
 
     get = blocking(AsyncObjects.get, inline=True)
