@@ -62,7 +62,7 @@ MUTANTS: Final = (
     _mutant(
         "command_waits_for_each_endpoint",
         "a command waits for each silent endpoint in turn",
-        Change("quorate.cli.common.cluster_status", "timeout=ENDPOINT_STAGGER_S, ", ""),
+        Change("quorate.cli.common.cluster_status.queries", "timeout=ENDPOINT_STAGGER_S, ", ""),
         "test_command_gets_past_silent_and_isolated_endpoints",
     ),
 )

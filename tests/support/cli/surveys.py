@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from quorate.cli.common.admin_client import StatusResponse
-from quorate.cli.common.cluster_status import ClusterView, NodeQueryResult
+from quorate.cli.common.cluster_status.view import ClusterView, NodeQueryResult
 from quorate.cli.doctor.survey import NodeReport, Survey
 from quorate.net.wire.admin import Diagnostics, NodeStatus, ShardList, ShardStatus
 from tests.support.cli.fake_admin_servers import make_group_status, make_node_status

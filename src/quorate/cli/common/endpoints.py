@@ -11,7 +11,8 @@ from typing import Any
 import click
 
 from quorate.cli.common.admin_client import RENEWAL_ADVICE, AccessDeniedError, AdminRequestError, Endpoints
-from quorate.cli.common.cluster_status import ClusterView, query_cluster, query_first_endpoint
+from quorate.cli.common.cluster_status.queries import query_cluster, query_first_endpoint
+from quorate.cli.common.cluster_status.view import ClusterView
 from quorate.cli.common.credentials import Credentials, certificate_options, token_option
 from quorate.cli.common.discovery import DEFAULT_DATA_DIR, local_cluster_dir, local_endpoints
 from quorate.cli.common.errors import CliError

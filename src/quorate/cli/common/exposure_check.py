@@ -10,7 +10,8 @@ from collections.abc import Collection, Sequence
 from types import MappingProxyType
 from typing import Final
 
-from quorate.cli.common.cluster_status import ClusterView, format_nodes
+from quorate.cli.common.cluster_status.formatting import format_nodes
+from quorate.cli.common.cluster_status.view import ClusterView
 from quorate.net.wire.admin import NodeStatus
 
 _CREDENTIALS: Final = frozenset({"certificate", "secret", "token", "user", "login"})

@@ -13,14 +13,23 @@ from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
 
-from quorate.cli.common.cluster_status import (
-    ClusterView,
-    format_expiry,
-    format_groups,
-    format_nodes,
-    group_quorum,
-    shard_of,
+from quorate.cli.common.cluster_status.diagnosis import (
+    absence_warnings,
+    backup_warnings,
+    cluster_conditions,
+    code_mismatch_warnings,
+    dead_letter_warnings,
+    explain_quota,
+    lag_warnings,
+    link_warnings,
+    membership_change_warnings,
+    outbound_warnings,
+    partition_warnings,
+    shard_recovery_advice,
+    unreachable_leader_warnings,
 )
+from quorate.cli.common.cluster_status.formatting import format_expiry, format_groups, format_nodes
+from quorate.cli.common.cluster_status.view import ClusterView, group_quorum, shard_of
 from quorate.cli.common.exposure_check import (
     crl_warnings,
     extra_ca_warnings,
@@ -170,19 +179,19 @@ def _check_members(survey: Survey, now_s: float) -> Iterator[Finding]:
         return
     # Causes precede their symptoms, because the summary has room for only a few findings.
     yield from _check_availability(survey)
-    yield from (_to_finding(condition) for condition in view.conditions if condition.code != NOT_MEMBER.code)
-    yield from _findings(Result.WARN, view.link_warnings(), "check the network between their peer ports, both ways")
+    yield from (_to_finding(condition) for condition in cluster_conditions(view) if condition.code != NOT_MEMBER.code)
+    yield from _findings(Result.WARN, link_warnings(view), "check the network between their peer ports, both ways")
     yield from _check_recovered_voters(view)
-    yield from _findings(Result.FAIL, view.lag_warnings(), "wait, or check the node's disk, CPU and network")
+    yield from _findings(Result.FAIL, lag_warnings(view), "wait, or check the node's disk, CPU and network")
     yield from _findings(
-        Result.WARN, [*view.membership_change_warnings(), *view.outbound_warnings(), *view.dead_letter_warnings()]
+        Result.WARN, [*membership_change_warnings(view), *outbound_warnings(view), *dead_letter_warnings(view)]
     )
-    backup_warnings = view.backup_warnings()
+    backup_problems = backup_warnings(view)
     if (backup := view.newest_backup()) is not None and backup.is_overdue(now_s):
         age = timedelta(seconds=int(now_s) - backup.last_success_s)
         found = f"the newest is {age} old" if backup.last_success_s else "none was found"
-        backup_warnings.append(f"a backup to {backup.destination} is OVERDUE: {found}")
-    yield from _findings(Result.WARN, backup_warnings, BACKUP_FAILING.advice)
+        backup_problems.append(f"a backup to {backup.destination} is OVERDUE: {found}")
+    yield from _findings(Result.WARN, backup_problems, BACKUP_FAILING.advice)
     yield Finding(Result.OK, f"all members ({len(view.nodes)}) respond and have caught up")
 
 
@@ -190,7 +199,7 @@ def _check_availability(survey: Survey) -> Iterator[Finding]:
     """Yield the reasons why nodes are missing from their groups, and then the groups that have no leader."""
     view = survey.view
     unresponsive = [node.node for node in view.nodes if node.admin in survey.unresponsive]
-    hung = [condition for condition in view.conditions if condition.code == DISK_HUNG.code]
+    hung = [condition for condition in cluster_conditions(view) if condition.code == DISK_HUNG.code]
     # A voter returns to the state "joining" only if it starts with an empty data directory.
     empty = [status.node for status in view.statuses() if status.state == "joining"]
     if len(empty) == len(view.nodes):
@@ -215,15 +224,17 @@ def _check_availability(survey: Survey) -> Iterator[Finding]:
         )
         return
     yield from map(_to_finding, hung)
-    yield from (_to_finding(condition) for condition in view.conditions if condition.code == OUT_OF_DESCRIPTORS.code)
+    yield from (
+        _to_finding(condition) for condition in cluster_conditions(view) if condition.code == OUT_OF_DESCRIPTORS.code
+    )
     yield from (
         _report_unresponsive(f"node {node}", is_heard=node in view.running_unqueried_nodes) for node in unresponsive
     )
-    yield from _findings(Result.FAIL, view.unreachable_leader_warnings(), "run this command near the other nodes")
+    yield from _findings(Result.FAIL, unreachable_leader_warnings(view), "run this command near the other nodes")
     yield from _findings(
-        Result.FAIL, view.absence_warnings(unresponsive), "check the node's process, log and admin address"
+        Result.FAIL, absence_warnings(view, unresponsive), "check the node's process, log and admin address"
     )
-    yield from (_to_finding(condition) for condition in view.conditions if condition.code == NOT_MEMBER.code)
+    yield from (_to_finding(condition) for condition in cluster_conditions(view) if condition.code == NOT_MEMBER.code)
     if leaderless := {group: name for group, name in leaderless.items() if not view.may_have_leader(group)}:
         if silent := [node for node in view.unqueried_nodes() if node not in unresponsive]:
             advice = f"start or reconnect {format_nodes(silent)}"
@@ -233,12 +244,12 @@ def _check_availability(survey: Survey) -> Iterator[Finding]:
             advice = "all nodes are running, so check the network between their peer ports, and their logs"
         else:
             advice = "if this persists, read the logs: a majority of the replicas may have lost its data"
-        if recovery := view.shard_recovery_advice():
+        if recovery := shard_recovery_advice(view):
             advice = "; ".join([advice, *recovery] if silent else recovery)
         yield Finding(
             Result.FAIL, f"no leader with a confirmed quorum for {format_groups(leaderless.values())}", advice
         )
-    yield from _findings(Result.FAIL, view.partition_warnings(unresponsive))
+    yield from _findings(Result.FAIL, partition_warnings(view, unresponsive))
 
 
 def _report_unresponsive(name: str, *, is_heard: bool) -> Finding:
@@ -307,9 +318,9 @@ def _check_version(survey: Survey) -> Iterator[Finding]:
     releases = {s.node: f"{s.version} (formats up to {max(s.readable_formats, default='?')})" for s in statuses}
     if difference := _describe_difference(releases):
         yield Finding(Result.WARN, f"the release is {difference}", "finish the upgrade")
-    yield from _findings(Result.FAIL, view.code_mismatch_warnings())
+    yield from _findings(Result.FAIL, code_mismatch_warnings(view))
     hashes = {status.code_hash() for status in statuses} - {None}
-    if not view.code_mismatch_warnings() and (len(hashes) > 1 or 0 in hashes):
+    if not code_mismatch_warnings(view) and (len(hashes) > 1 or 0 in hashes):
         # Without a leader, or without any loaded code, no node's code is the reference.
         yield Finding(Result.FAIL, "the object code differs or is not loaded", "read the nodes' logs")
     if statuses:
@@ -401,7 +412,7 @@ def _check_memory(survey: Survey) -> Iterator[Finding]:
     for service, quota in view.fullest_quotas().items():
         if quota.used_bytes >= QUOTA_WARNING_RATIO * quota.limit_bytes:
             state = "full" if quota.is_reached else "nearly full"
-            yield Finding(Result.WARN, f"{service} is {state}: {view.explain_quota(service, quota)}")
+            yield Finding(Result.WARN, f"{service} is {state}: {explain_quota(view, service, quota)}")
     for status in view.statuses():
         quotas_bytes = [quota.own_limit_bytes for quota in status.quotas.values()]
         needed_bytes = needed_memory_bytes(quotas_bytes, status.client_memory_bytes)

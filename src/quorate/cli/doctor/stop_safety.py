@@ -19,14 +19,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from quorate.cli.common.cluster_status import (
-    format_groups,
-    format_nodes,
-    group_quorum,
-    is_connected,
-    lag_symptom,
-    shard_of,
-)
+from quorate.cli.common.cluster_status.diagnosis import lag_symptom, membership_change_warnings
+from quorate.cli.common.cluster_status.formatting import format_groups, format_nodes
+from quorate.cli.common.cluster_status.view import group_quorum, is_connected, shard_of
 from quorate.cli.doctor.survey import Survey
 from quorate.consensus.api.quorums import Majority
 from quorate.net.wire.admin import GroupStatus, HealthCheck, NodeStatus
@@ -44,7 +39,7 @@ def reasons_not_to_stop(survey: Survey, node: int) -> list[str]:
     members = [member.node for member in newest.members]
     if node not in members:
         return [f"there is no node {node}: the cluster has {format_nodes(members)}"]
-    reasons = [*view.membership_change_warnings(), *_only_copy_reasons(survey, node)]
+    reasons = [*membership_change_warnings(view), *_only_copy_reasons(survey, node)]
     if view.shard_leaders() and survey.shards is None:
         cause = survey.error or "the cluster group has no confirmed leader"
         reasons.append(f"it is unknown whether replicas are moving: {cause}")

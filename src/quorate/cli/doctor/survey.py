@@ -15,13 +15,9 @@ from quorate.cli.common.admin_client import (
     fetch_shards,
     fetch_status,
 )
-from quorate.cli.common.cluster_status import (
-    STATUS_TIMEOUT_S,
-    ClusterView,
-    NodeQueryResult,
-    query_cluster,
-    refresh_view,
-)
+from quorate.cli.common.cluster_status.diagnosis import cluster_conditions, lag_warnings, link_warnings
+from quorate.cli.common.cluster_status.queries import STATUS_TIMEOUT_S, query_cluster, refresh_view
+from quorate.cli.common.cluster_status.view import ClusterView, NodeQueryResult
 from quorate.cli.common.credentials import Credentials
 from quorate.cli.common.endpoints import to_command_error
 from quorate.net.wire.admin import Diagnostics, ShardList
@@ -67,7 +63,11 @@ async def survey_cluster(endpoints: Endpoints, *, with_shards: bool = False) -> 
     try:
         view = await query_cluster(endpoints)
         for _ in range(LAG_SAMPLES - 1):
-            if view.lag_warnings() or view.link_warnings() or any(condition.fails for condition in view.conditions):
+            if (
+                lag_warnings(view)
+                or link_warnings(view)
+                or any(condition.fails for condition in cluster_conditions(view))
+            ):
                 await asyncio.sleep(LAG_SAMPLE_INTERVAL_S)
                 view = await refresh_view(view, endpoints.credentials)
     except AdminRequestError as error:

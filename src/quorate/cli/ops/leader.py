@@ -10,24 +10,12 @@ import time
 import click
 
 from quorate.cli.common.admin_client import DiscoveredAddress, Endpoints
-from quorate.cli.common.cluster_status import (
-    ClusterView,
-    Leadership,
-    admin_addresses,
-    group_quorum,
-    query_members,
-    refresh_view,
-    service_of,
-    shard_of,
-    term_heading,
-)
+from quorate.cli.common.cluster_status.diagnosis import unreachable_leader_warnings
+from quorate.cli.common.cluster_status.formatting import term_heading
+from quorate.cli.common.cluster_status.queries import admin_addresses, query_members, refresh_view
+from quorate.cli.common.cluster_status.view import ClusterView, Leadership, group_quorum, service_of, shard_of
 from quorate.cli.common.credentials import Credentials
-from quorate.cli.common.endpoints import (
-    endpoint_option,
-    fetch_cluster_view,
-    format_command,
-    timeout_option,
-)
+from quorate.cli.common.endpoints import endpoint_option, fetch_cluster_view, format_command, timeout_option
 from quorate.cli.common.errors import EXIT_FAILURE, CliError
 from quorate.cli.common.tables import render_table
 from quorate.cli.common.terminal import echo
@@ -70,7 +58,7 @@ def list_leaders(endpoints: Endpoints, as_json: bool) -> None:
     view = _query_formed_cluster(endpoints)
     if as_json:
         groups = [_group_to_dict(view, group) for group in view.group_names]
-        echo(json.dumps({"groups": groups, "unreachable_leaders": view.unreachable_leader_warnings()}, indent=2))
+        echo(json.dumps({"groups": groups, "unreachable_leaders": unreachable_leader_warnings(view)}, indent=2))
     else:
         echo(_format_leaders(view))
     if any(view.leadership(group) is None for group in view.group_names):
@@ -109,7 +97,7 @@ def _format_leaders(view: ClusterView) -> str:
     term_header = term_heading(leadership.term_label[0] for leadership in leaderships if leadership is not None)
     headers = ["service", "leader", term_header, "ready", "followed by", "admin"]
     table = render_table(headers, rows, right_aligned=frozenset({term_header}))
-    warnings = view.unreachable_leader_warnings()
+    warnings = unreachable_leader_warnings(view)
     return "\n".join([table, "", *warnings]) if warnings else table
 
 
@@ -197,7 +185,7 @@ async def _transfer_leadership(
     async def query() -> ClusterView:
         """Wait for the silent nodes again only if the leader may be among them."""
         view = await refresh_view(initial_view, credentials)
-        if view.unreachable_leader_warnings([group]):
+        if unreachable_leader_warnings(view, [group]):
             return await query_members(admins, credentials, status.cluster, status.cluster_id)
         return view
 
@@ -222,7 +210,7 @@ async def _transfer_leadership(
             if response is not None:
                 break
         if time.monotonic() >= deadline_s:
-            [problem] = view.unreachable_leader_warnings([group]) or [f"{service} still has no leader"]
+            [problem] = unreachable_leader_warnings(view, [group]) or [f"{service} still has no leader"]
             raise CliError(
                 f"cannot transfer leadership: {problem} after {timeout_s:g} s. See `quorate status` for details."
             )
@@ -237,7 +225,7 @@ async def _transfer_leadership(
         if after is not None and after.ready and after.leader != before.leader and to in (None, after.leader):
             break
         if time.monotonic() - requested_s >= timeout_s:
-            [problem] = current_view.unreachable_leader_warnings([group]) or ["there is no leader"]
+            [problem] = unreachable_leader_warnings(current_view, [group]) or ["there is no leader"]
             current_state = f"node {after.leader} is the leader" if after is not None else problem
             raise CliError(
                 f"{service}: {current_state} after {timeout_s:g} s. No data was lost. Check the current leader with "

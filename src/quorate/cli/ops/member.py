@@ -11,7 +11,9 @@ from typing import Any
 import click
 
 from quorate.cli.common.admin_client import Endpoints
-from quorate.cli.common.cluster_status import ClusterView, admin_address, query_members
+from quorate.cli.common.cluster_status.diagnosis import unreachable_leader_warnings
+from quorate.cli.common.cluster_status.queries import admin_address, query_members
+from quorate.cli.common.cluster_status.view import ClusterView
 from quorate.cli.common.endpoints import Command, endpoint_option, fetch_cluster_view, format_command, timeout_option
 from quorate.cli.common.errors import CliError, CommandInterruptedError
 from quorate.cli.common.tables import render_table
@@ -203,7 +205,7 @@ def format_members(view: ClusterView) -> str:
         for node_status in view.statuses()
         if node_status.state != "member"
     ]
-    notes += view.unreachable_leader_warnings([CLUSTER_GROUP])
+    notes += unreachable_leader_warnings(view, [CLUSTER_GROUP])
     if not view.may_have_leader(CLUSTER_GROUP):
         notes.append("the cluster group has no leader with a quorum, so the membership cannot be changed now")
     return "\n".join([*lines, *([""] if notes else []), *notes])

@@ -16,7 +16,7 @@ from quorate.cli.common.admin_client import (
     fetch_services,
     request_change,
 )
-from quorate.cli.common.cluster_status import admin_address
+from quorate.cli.common.cluster_status.queries import admin_address
 from quorate.cli.common.credentials import Credentials
 from quorate.cli.common.endpoints import find_node, format_command
 from quorate.cli.common.errors import CliError, CommandInterruptedError, OutcomeUnknownError

@@ -13,7 +13,8 @@ import click
 import msgspec
 
 from quorate.cli.common.admin_client import AdminRequestError, Endpoints, fetch_shards
-from quorate.cli.common.cluster_status import admin_addresses, format_nodes, format_shards
+from quorate.cli.common.cluster_status.formatting import format_nodes, format_shards
+from quorate.cli.common.cluster_status.queries import admin_addresses
 from quorate.cli.common.endpoints import endpoint_option, find_node, format_command, timeout_option
 from quorate.cli.common.errors import CliError, CommandInterruptedError
 from quorate.cli.common.progress import ProgressDisplay

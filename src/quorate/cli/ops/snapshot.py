@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 import click
 
 from quorate.cli.common.admin_client import AccessDeniedError, AdminRequestError, Endpoints, fetch_backup
-from quorate.cli.common.cluster_status import format_shards
+from quorate.cli.common.cluster_status.formatting import format_shards
 from quorate.cli.common.endpoints import endpoint_option, find_node
 from quorate.cli.common.errors import CliError
 from quorate.cli.common.paths import UserPath

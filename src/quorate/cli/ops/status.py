@@ -14,16 +14,31 @@ import click
 import msgspec
 
 from quorate.cli.common.admin_client import Endpoints
-from quorate.cli.common.cluster_status import (
+from quorate.cli.common.cluster_status.diagnosis import (
+    absence_warnings,
+    backup_warnings,
+    cluster_conditions,
+    code_mismatch_warnings,
+    critical_conditions,
+    dead_letter_warnings,
+    describe_rollout,
+    lagging_nodes,
+    link_warnings,
+    membership_change_warnings,
+    outbound_warnings,
+    partition_warnings,
+    partitioned_nodes,
+    shard_recovery_advice,
+    unreachable_leader_warnings,
+)
+from quorate.cli.common.cluster_status.formatting import (
     MAX_LISTED,
-    ClusterView,
-    NodeQueryResult,
     format_expiry,
     format_nodes,
     format_shards,
-    shard_of,
     term_heading,
 )
+from quorate.cli.common.cluster_status.view import ClusterView, NodeQueryResult, shard_of
 from quorate.cli.common.endpoints import endpoint_option, fetch_cluster_view
 from quorate.cli.common.errors import EXIT_FAILURE
 from quorate.cli.common.exposure_check import (
@@ -84,8 +99,8 @@ def status(endpoints: Endpoints, as_json: bool, show_all: bool) -> None:
     echo(json.dumps(status_to_dict(view), indent=2) if as_json else format_status(view, show_all=show_all))
     if (
         not view.all_services_have_leader()
-        or view.critical_conditions()
-        or view.partition_warnings()
+        or critical_conditions(view)
+        or partition_warnings(view)
         or weaker_listener_warnings(view)
         or any(has_expired_certificate(each, time.time()) for each in view.statuses())
     ):
@@ -96,16 +111,16 @@ def status_to_dict(view: ClusterView) -> dict[str, object]:
     """Return the output of `quorate status --json`."""
     return {
         "quorum": None if view.is_quorum_unknown() else view.all_services_have_leader(),
-        "write_rejections": [each.message for each in view.critical_conditions() if each.code != DIVERGED.code],
-        "divergences": [each.message for each in view.conditions if each.code == DIVERGED.code],
-        "unreachable_leaders": view.unreachable_leader_warnings(),
-        "broken_links": view.link_warnings(),
+        "write_rejections": [each.message for each in critical_conditions(view) if each.code != DIVERGED.code],
+        "divergences": [each.message for each in cluster_conditions(view) if each.code == DIVERGED.code],
+        "unreachable_leaders": unreachable_leader_warnings(view),
+        "broken_links": link_warnings(view),
         "outbound_paused": view.paused_outbound_requests() is not None,
         "dead_letters": view.dead_letter_count(),
         "schemas": msgspec.to_builtins(view.registered_schemas()),
         "rollout_in_progress": sum(bool(each.nodes) for each in view.registered_schemas()) > 1,
         "refused_nodes": {str(node): reason for node, reason in view.refusals().items()},
-        "partitions": view.partition_warnings(),
+        "partitions": partition_warnings(view),
         "less_protected": weaker_listener_warnings(view),
         "services": {
             service: {
@@ -176,7 +191,7 @@ def format_status(view: ClusterView, *, show_all: bool = False) -> str:
         lines += ["", _summarize_data_nodes(view, healthy)]
     if eventual_table := _format_eventual_table(view, healthy):
         lines += ["", eventual_table]
-    if rollout := view.describe_rollout():
+    if rollout := describe_rollout(view):
         lines += ["", rollout]
     if backup := _describe_backup(view):
         lines += ["", backup]
@@ -193,7 +208,7 @@ def _healthy_data_nodes(view: ClusterView) -> list[int]:
     """Return the data nodes that respond, serve, have caught up and have room."""
     data_nodes = {m.node for m in view.newest_status().members if m.data_node and not (m.resyncing or m.leaving)}
     divergent = (node for status in view.statuses() for group in status.groups for node in group.divergent_voters)
-    candidates = data_nodes - {*view.lagging_nodes(), *view.partitioned_nodes, *divergent}
+    candidates = data_nodes - {*lagging_nodes(view), *partitioned_nodes(view), *divergent}
     return [
         status.node
         for status in view.statuses()
@@ -287,10 +302,11 @@ def _format_headline(view: ClusterView, cluster: str, protocol: str) -> str:
 def _collect_warnings(view: ClusterView) -> Iterator[list[str]]:
     """Yield the warnings to print below the table, in one list for each kind."""
     statuses, now_s = view.statuses(), time.time()
-    yield view.absence_warnings()
-    yield view.unreachable_leader_warnings()
-    for code in dict.fromkeys(condition.code for condition in view.conditions):
-        yield [condition.message for condition in view.conditions if condition.code == code]
+    yield absence_warnings(view)
+    yield unreachable_leader_warnings(view)
+    conditions = cluster_conditions(view)
+    for code in dict.fromkeys(condition.code for condition in conditions):
+        yield [condition.message for condition in conditions if condition.code == code]
     certificates, cas = [], []
     for status in statuses:
         expiry_s = min(status.certificate_expiry_s.values(), default=math.inf)
@@ -305,16 +321,16 @@ def _collect_warnings(view: ClusterView) -> Iterator[list[str]]:
     yield extra_ca_warnings(statuses)
     yield crl_warnings(statuses)
     yield outdated_crl_warnings(statuses, now_s)
-    yield view.partition_warnings()
-    yield view.link_warnings()
-    yield view.code_mismatch_warnings()
-    yield view.backup_warnings()
-    yield view.dead_letter_warnings()
-    yield view.outbound_warnings()
+    yield partition_warnings(view)
+    yield link_warnings(view)
+    yield code_mismatch_warnings(view)
+    yield backup_warnings(view)
+    yield dead_letter_warnings(view)
+    yield outbound_warnings(view)
     if view.all_services_have_leader() and not view.may_have_leader(CLUSTER_GROUP):
         yield ["the cluster group has no leader with a quorum, so the membership cannot be changed now"]
-    yield view.shard_recovery_advice()
-    yield view.membership_change_warnings()
+    yield shard_recovery_advice(view)
+    yield membership_change_warnings(view)
 
 
 def _node_rows(view: NodeQueryResult, highest_commits: dict[int, int], sharded: list[str]) -> list[list[str]]:

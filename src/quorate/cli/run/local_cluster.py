@@ -25,21 +25,11 @@ from quorate.cli.common.cluster_dir import (
     write_node_config,
     write_secrets,
 )
-from quorate.cli.common.cluster_status import (
-    ClusterView,
-    Leadership,
-    admin_addresses,
-    format_shards,
-    query_members,
-    service_of,
-    shard_of,
-)
+from quorate.cli.common.cluster_status.formatting import format_shards
+from quorate.cli.common.cluster_status.queries import admin_addresses, query_members
+from quorate.cli.common.cluster_status.view import ClusterView, Leadership, service_of, shard_of
 from quorate.cli.common.credentials import Credentials
-from quorate.cli.common.discovery import (
-    OBSERVERS_FILE,
-    OPERATORS_FILE,
-    local_cluster_dir,
-)
+from quorate.cli.common.discovery import OBSERVERS_FILE, OPERATORS_FILE, local_cluster_dir
 from quorate.cli.common.errors import EXIT_INVALID_CONFIG, CliError
 from quorate.cli.common.ports import HOST, BasePorts
 from quorate.cli.common.tables import render_table

@@ -6,6 +6,7 @@ import re
 
 import pytest
 
+from quorate.cli.common.cluster_status.diagnosis import backup_warnings
 from quorate.cli.doctor.checks import run_checks
 from quorate.cli.doctor.stop_safety import reasons_not_to_stop
 from quorate.cli.ops.status import format_status
@@ -58,5 +59,5 @@ def test_data_node_can_stop_unless_its_shard_needs_it(cluster: FakeCluster) -> N
 def test_only_core_nodes_need_the_backup_schedule(cluster: FakeCluster) -> None:
     for node in (0, 1):
         cluster.statuses[node]["backup"] = {"destination": "/backups", "interval_s": 60, "last_success_s": 0}
-    [warning] = cluster.survey().view.backup_warnings()
+    [warning] = backup_warnings(cluster.survey().view)
     assert warning.startswith("node 2 has no [backup] section")

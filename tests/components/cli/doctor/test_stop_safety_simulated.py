@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from quorate.cli.common.admin_client import StatusResponse
-from quorate.cli.common.cluster_status import ClusterView, NodeQueryResult
+from quorate.cli.common.cluster_status.view import ClusterView, NodeQueryResult
 from quorate.cli.doctor.stop_safety import reasons_not_to_stop
 from quorate.cli.doctor.survey import Survey
 from quorate.net.wire.admin import NodeStatus

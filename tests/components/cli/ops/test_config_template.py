@@ -18,7 +18,8 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from quorate.cli.common.cluster_status import ClusterView, query_members
+from quorate.cli.common.cluster_status.queries import query_members
+from quorate.cli.common.cluster_status.view import ClusterView
 from quorate.cli.common.credentials import Credentials
 from quorate.cli.common.exposure_check import weaker_listener_warnings
 from quorate.cli.main import main

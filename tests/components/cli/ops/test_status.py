@@ -188,7 +188,7 @@ def test_nodes_with_other_tls_settings_leave_the_quorum_unknown(error: type[Exce
 
     with (
         fake_cluster(lambda node, admins: make_node_status(node, admins, leader=leader)) as admins,
-        patch("quorate.cli.common.cluster_status.fetch_status", fetch),
+        patch("quorate.cli.common.cluster_status.queries.fetch_status", fetch),
     ):
         result = run_status(admins[0])
         as_json = run_status(admins[0], as_json=True)
@@ -216,7 +216,7 @@ def test_minority_side_does_not_claim_that_there_is_no_leader(command: str) -> N
 
     with (
         fake_cluster(status) as admins,
-        patch("quorate.cli.common.cluster_status.fetch_status", fetch),
+        patch("quorate.cli.common.cluster_status.queries.fetch_status", fetch),
         patch("quorate.cli.doctor.survey.LAG_SAMPLE_INTERVAL_S", 0),
     ):
         output = CliRunner().invoke(main, [*command.split(), "--endpoint", admins[0]]).output
@@ -269,7 +269,7 @@ def test_node_unreachable_from_command_and_leader_is_a_partition() -> None:
         body["members"][2]["connected"] = False
         return body
 
-    with fake_cluster(status) as admins, patch("quorate.cli.common.cluster_status.fetch_status", fetch):
+    with fake_cluster(status) as admins, patch("quorate.cli.common.cluster_status.queries.fetch_status", fetch):
         result = run_status(admins[0])
     assert result.exit_code == 1
     assert "node 2 may be down or partitioned" in result.output
@@ -459,8 +459,8 @@ def test_zookeeper_client_port_is_accepted_as_endpoint() -> None:
 
 def test_silent_endpoint_is_not_tried_as_a_client_port() -> None:
     with (
-        patch("quorate.cli.common.cluster_status.fetch_status", side_effect=UnreachableError("no response")),
-        patch("quorate.cli.common.cluster_status.discover_admin_address") as discover,
+        patch("quorate.cli.common.cluster_status.queries.fetch_status", side_effect=UnreachableError("no response")),
+        patch("quorate.cli.common.cluster_status.queries.discover_admin_address") as discover,
     ):
         assert "no node responded" in run_status("127.0.0.1:1").output
     discover.assert_not_called()

@@ -29,7 +29,7 @@ from quorate.cli.common.cluster_dir import (
     remove_cluster,
     write_node_config,
 )
-from quorate.cli.common.cluster_status import ClusterView, Leadership, NodeQueryResult
+from quorate.cli.common.cluster_status.view import ClusterView, Leadership, NodeQueryResult
 from quorate.cli.common.credentials import Credentials
 from quorate.cli.common.errors import CliError
 from quorate.cli.common.ports import BasePorts, check_ports

@@ -8,7 +8,8 @@ from random import Random
 import pytest
 
 from quorate.cli.common.admin_client import StatusResponse
-from quorate.cli.common.cluster_status import ClusterView, NodeQueryResult
+from quorate.cli.common.cluster_status.diagnosis import partition_warnings
+from quorate.cli.common.cluster_status.view import ClusterView, NodeQueryResult
 from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.consensus.api.replica import SendSnapshot
 from quorate.net.wire.admin import GroupStatus, HealthCheck
@@ -165,7 +166,7 @@ def test_survivor_is_neither_partitioned_nor_working_and_is_forgotten_once_remov
     cluster.start_and_wait(survivor)
     cluster.pass_time(4)
     results = [NodeQueryResult(key, None, StatusResponse(node.status(), {})) for key, node in cluster.nodes.items()]
-    assert not ClusterView(tuple(results)).partition_warnings()
+    assert not partition_warnings(ClusterView(tuple(results)))
     assert not cluster.nodes[survivor].status().has_condition("leader_unreachable")
     node = cluster.nodes[cluster.absent]
     assert {*node.peer_status.working_nodes()} == {cluster.absent, cluster.restored}

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from quorate.cli.common.admin_client import StatusResponse
-from quorate.cli.common.cluster_status import ClusterView, NodeQueryResult
+from quorate.cli.common.cluster_status.view import ClusterView, NodeQueryResult
 from quorate.cli.ops.status import format_status
 from quorate.net.wire.admin import NodeStatus
 from quorate.node.admin.health import health, readyz
