@@ -18,7 +18,8 @@ import pytest
 from click.testing import CliRunner, Result
 
 from quorate.cli.lab import simulate as command
-from quorate.cli.lab.simulate import SimulatorApi
+from quorate.cli.lab import simulate_campaign
+from quorate.cli.lab.simulate_campaign import SimulatorApi
 from quorate.cli.main import main
 from quorate.simulation.runner.campaign import PlanRunner, Summary
 from quorate.simulation.runner.dask_pool import ClusterError
@@ -370,7 +371,7 @@ def test_ctrl_c_while_shrinking_leaves_the_smallest_plan_so_far(
         progress.smallest = replace(progress.smallest, plan=Plan(seed=5, injections=(CULPRIT,)))
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(command, "shrink", interrupted)
+    monkeypatch.setattr(simulate_campaign, "shrink", interrupted)
     result = simulate("--seed", "5", run=run_poisoned)
     assert result.exit_code == 130
     assert "Shrunk in 3 runs:" in result.output
@@ -383,7 +384,7 @@ def end_campaign_after(monkeypatch: pytest.MonkeyPatch, summary: Summary, error:
         yield summary
         raise error
 
-    monkeypatch.setattr(command, "run_campaign", run_campaign)
+    monkeypatch.setattr(simulate_campaign, "run_campaign", run_campaign)
 
 
 def test_violation_found_before_ctrl_c_is_reported(simulate: SimulateCommand, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -407,11 +408,11 @@ def test_campaign_that_lost_its_cluster_says_that_it_is_incomplete(
 INTERRUPT_SCRIPT = """
 from quorate.cli import main
 from quorate.cli.common import progress
-from quorate.cli.lab import simulate
+from quorate.cli.lab import simulate, simulate_campaign
 from tests.components.cli.lab.test_simulate import FAULTS, find_injection_error, generate_plan
 from tests.support.simulation.fake_runs import run_spinning
 progress.LOG_INTERVAL_S = 0.0
-simulate.load_simulator = lambda: simulate.SimulatorApi(
+simulate.load_simulator = lambda: simulate_campaign.SimulatorApi(
     run_spinning, generate_plan, FAULTS, find_injection_error, ("zookeeper",), ())
 main.main(["simulate", "--seeds", "3", "--jobs", "2", "--faults", "none"], prog_name="quorate")
 """
