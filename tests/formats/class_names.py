@@ -15,7 +15,7 @@ from quorate import crdt, errors
 from quorate.client.etcd import errors as etcd_errors
 from quorate.client.objects import errors as objects_errors
 from quorate.client.shared import exactly_once
-from quorate.objects.model import base, reflection
+from quorate.objects.model import base, stored_state
 from quorate.objects.model.errors import problem_from_exception, wrong_base_class
 from quorate.objects.model.reflection import object_type_of
 from quorate.objects.model.schema import describe_code
@@ -69,7 +69,7 @@ def public_value_classes() -> Iterator[Any]:
 
 def error_classes() -> set[type[BaseException]]:
     """Return the exceptions that can end a call or a task. Recorded results and dead letters name them."""
-    modules = (errors, crdt, type_codecs, base, pydantic_json, reflection)
+    modules = (errors, crdt, type_codecs, base, pydantic_json, stored_state)
     classes = {cls for module in modules for cls in vars(module).values() if isinstance(cls, type)}
     for client in (etcd_errors, objects_errors, exactly_once):  # An activity can use any client.
         public = [cls for name, cls in vars(client).items() if isinstance(cls, type) and not name.startswith("_")]

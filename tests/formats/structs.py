@@ -29,8 +29,8 @@ from quorate.node.monitoring import event_log
 from quorate.node.replication import messages as replication_messages
 from quorate.node.replication import snapshot_header
 from quorate.node.sharding import topology
-from quorate.objects.model import reflection as objects_reflection
 from quorate.objects.model import schema as objects_schema
+from quorate.objects.model import stored_state
 from quorate.objects.protocol import eventual as objects_eventual
 from quorate.objects.protocol import messages as objects_messages
 from quorate.objects.protocol import session_token
@@ -330,7 +330,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     replication_messages.EventualReport(lag_ms=1, divergent_slots=2, handoff_slots=3, shard_count=4),
     replication_messages.ReplicaEnvelope(sender_replica=1, recipient_replica=2, content=b"b3"),
     event_log.LoadSample(at_ms=1, requests={"s2": 3}, syncs=4, sync_s=5.5),
-    objects_reflection.StoredObject(schema=4, version=1, fields=msgspec.Raw(bytes([2])), shared=[3]),
+    stored_state.StoredObject(schema=4, version=1, fields=msgspec.Raw(bytes([2])), shared=[3]),
     objects_messages.ObjectName(type_name="s1", key="s2"),
     objects_messages.Problem(code="s1", name="s2", message="s3", details=b"b4"),
     objects_messages.TaskSpec(

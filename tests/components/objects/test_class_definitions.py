@@ -20,7 +20,8 @@ import pytest
 import quorate
 from quorate.objects.model.base import OWNER_ATTR, to_url_name
 from quorate.objects.model.loader import UserCode
-from quorate.objects.model.reflection import MAX_STATE_BYTES, NewerSchema, SchemaMismatchError, TooLarge, object_type_of
+from quorate.objects.model.reflection import object_type_of
+from quorate.objects.model.stored_state import MAX_STATE_BYTES, NewerSchema, SchemaMismatchError, TooLarge
 from quorate.values.type_codecs import SerializationError
 
 

@@ -17,7 +17,8 @@ import pytest
 
 import quorate
 from quorate.objects.model.deferred_calls import encode_arguments
-from quorate.objects.model.reflection import SchemaMismatchError, object_type_of, result_decoder
+from quorate.objects.model.reflection import object_type_of, result_decoder
+from quorate.objects.model.stored_state import SchemaMismatchError
 from tests.support.objects.typed_fields import echo, holder
 
 

@@ -16,7 +16,8 @@ import msgspec
 import pytest
 
 import quorate
-from quorate.objects.model.reflection import ObjectType, SchemaMismatchError, object_type_of
+from quorate.objects.model.reflection import ObjectType, object_type_of
+from quorate.objects.model.stored_state import SchemaMismatchError
 
 
 @dataclass

@@ -7,12 +7,12 @@ from typing import Any
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from quorate.objects.model.reflection import _has_non_json_keys, walk_types
+from quorate.objects.model.declarations import has_non_json_keys, walk_types
 from quorate.values.codec import AttributesCodec
 from quorate.values.plain_values import CLASS_MEMBER, PlainState
 from tests.support.codec_values import Case, annotation_cases, is_same_value
 
-object_declarations = annotation_cases.filter(lambda case: not any(map(_has_non_json_keys, walk_types([case[0]]))))
+object_declarations = annotation_cases.filter(lambda case: not any(map(has_non_json_keys, walk_types([case[0]]))))
 """The declarations that objects support: their dict keys must be representable in JSON."""
 
 

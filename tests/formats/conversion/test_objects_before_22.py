@@ -21,7 +21,8 @@ from quorate.conversion import objects_22, objects_before_22
 from quorate.conversion.eventual_before_22 import convert_local_record
 from quorate.conversion.source import Source
 from quorate.objects.model.loader import UserCode
-from quorate.objects.model.reflection import SchemaMismatchError, object_type_of
+from quorate.objects.model.reflection import object_type_of
+from quorate.objects.model.stored_state import SchemaMismatchError
 from quorate.objects.protocol.eventual import decode_entries, encode_entries, is_large
 from quorate.objects.protocol.schema_parts import state_part
 from quorate.objects.worker.history import SchemaHistory

@@ -8,7 +8,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 import quorate
-from quorate.objects.model.reflection import MAX_STATE_BYTES
+from quorate.objects.model.stored_state import MAX_STATE_BYTES
 from quorate.objects.protocol.task_info import TaskPage
 from quorate.services.objects.router import ObjectsRouter
 from tests.support.deadlines import scaled

@@ -14,19 +14,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from contextlib import suppress
 from functools import lru_cache, partial
 from random import SystemRandom
-from typing import (
-    Any,
-    Concatenate,
-    Final,
-    Literal,
-    ParamSpec,
-    Self,
-    TypedDict,
-    TypeVar,
-    Unpack,
-    cast,
-    overload,
-)
+from typing import Any, Concatenate, Final, Literal, ParamSpec, Self, TypedDict, TypeVar, Unpack, cast, overload
 from urllib.parse import quote, urlencode
 
 import msgspec
@@ -47,24 +35,16 @@ from quorate.client.objects.node_pool import DEFAULT_ADDRESS, EventualConsistenc
 from quorate.client.objects.queries import CountProgress, Page, encode_query
 from quorate.client.objects.sender import OwnKey, RequestSender
 from quorate.client.objects.watch import AsyncObjectWatch, EventReceiver, ObjectWatch
-from quorate.client.shared.config import (
-    ClientOptions,
-    restore_attributes,
-    subclass_attributes,
-    tls_context,
-)
+from quorate.client.shared.config import ClientOptions, restore_attributes, subclass_attributes, tls_context
 from quorate.client.shared.tls import require_picklable
 from quorate.common.duration import Duration, to_seconds
 from quorate.common.runtime.random_source import RandomSource
-from quorate.errors import (
-    InvalidCommand,
-    QuorateError,
-    VersionMismatch,
-)
+from quorate.errors import InvalidCommand, QuorateError, VersionMismatch
 from quorate.net.http1.client import ClientResponse, HttpClient
 from quorate.net.http1.inline_client import InlineHttpClient
 from quorate.objects.debugging import LOCAL_SERVERS
 from quorate.objects.model.base import OWNER_ATTR
+from quorate.objects.model.declarations import function_type_hints, result_type
 from quorate.objects.model.deferred_calls import (
     build_path,
     caller_versions,
@@ -76,12 +56,7 @@ from quorate.objects.model.eventual_object import EventualObject
 from quorate.objects.model.json_values.decoder import OutputDecoder
 from quorate.objects.model.object import Object
 from quorate.objects.model.read_only import make_read_only
-from quorate.objects.model.reflection import (
-    function_type_hints,
-    object_type_of,
-    result_decoder,
-    result_type,
-)
+from quorate.objects.model.reflection import object_type_of, result_decoder
 from quorate.objects.model.transaction import Transaction
 from quorate.objects.protocol.indexes import COUNT_PATH
 from quorate.objects.protocol.messages import ClassVersions

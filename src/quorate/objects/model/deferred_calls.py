@@ -31,16 +31,11 @@ from quorate.objects.model.base import (
     reject_wrapped_activity,
     to_url_name,
 )
+from quorate.objects.model.declarations import function_type_hints
 from quorate.objects.model.json_values.encoder import has_hidden_values
 from quorate.objects.model.json_values.known_fields import UNSET_FIELDS, KnownFields
 from quorate.objects.model.outbound import Secret, encode_headers, host_of
-from quorate.objects.model.reflection import (
-    RemoteFunction,
-    encode_outbound,
-    function_type_hints,
-    object_type_of,
-    record_type,
-)
+from quorate.objects.model.reflection import RemoteFunction, encode_outbound, object_type_of, record_type
 from quorate.objects.protocol.messages import ACTIVITY_SCHEME, HIDDEN_ARGUMENTS, Callback, ClassVersions, TaskSpec
 from quorate.objects.protocol.task_info import TaskFailure
 from quorate.values.declared_types import DeclaredType

@@ -20,14 +20,8 @@ from quorate.objects.model.base import TASK_LABEL, InvalidSchedule, UnsupportedO
 from quorate.objects.model.deferred_calls import result_classes
 from quorate.objects.model.json_values.encoder import has_hidden_values
 from quorate.objects.model.json_values.undeclared import describe_classes
-from quorate.objects.model.reflection import (
-    NewerSchema,
-    ObjectType,
-    RemoteFunction,
-    SchemaMismatchError,
-    TooLarge,
-    encode_output,
-)
+from quorate.objects.model.reflection import ObjectType, RemoteFunction, encode_output
+from quorate.objects.model.stored_state import NewerSchema, SchemaMismatchError, TooLarge
 from quorate.objects.protocol.messages import NEWER_SCHEMA, UNKNOWN_TARGET, VERSION_MISMATCH, ClassVersions, Problem
 from quorate.values.type_codecs import SerializationError
 

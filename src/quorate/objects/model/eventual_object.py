@@ -15,9 +15,10 @@ import msgspec
 from quorate.crdt.datatypes import Declaration, is_same_view, local_store
 from quorate.crdt.entry_store import EntryStore
 from quorate.objects.model.base import CALLER, NO_DEFAULT, ObjectBase, UnsupportedOperation, public_base
+from quorate.objects.model.declarations import class_attribute
 from quorate.objects.model.object import Object, prepare_subclass, take_local_key
 from quorate.objects.model.read_only import check_writable, is_read_only, make_read_only
-from quorate.objects.model.reflection import ObjectType, class_attribute, object_type_of
+from quorate.objects.model.reflection import ObjectType, object_type_of
 from quorate.values.constraints import pydantic_constraints
 
 

@@ -22,9 +22,10 @@ from quorate.objects.model.base import (
     init_metadata,
     public_base,
 )
+from quorate.objects.model.declarations import check_synchronous
 from quorate.objects.model.deferred_calls import TaskBuilder
 from quorate.objects.model.read_only import check_writable
-from quorate.objects.model.reflection import check_synchronous, object_type_of
+from quorate.objects.model.reflection import object_type_of
 from quorate.objects.model.undo import is_undoable, undoable
 
 _BUILT_IN_NAMES: Final = ("key", "revision", "caller", "later", "__upgrade__")

@@ -19,9 +19,10 @@ from quorate._stored_names import error_name
 from quorate.crdt.datatypes import is_crdt
 from quorate.errors import ObjectError, ObjectExists, ObjectNotFound
 from quorate.objects.model.base import OWNER_ATTR
+from quorate.objects.model.declarations import walk_types
 from quorate.objects.model.deferred_calls import MAX_KEY_BYTES
 from quorate.objects.model.json_values.encoder import KEY_MEMBER, VERSION_MEMBER
-from quorate.objects.model.reflection import DICT_SUBCLASSES, ObjectType, RemoteFunction, walk_types
+from quorate.objects.model.reflection import DICT_SUBCLASSES, ObjectType, RemoteFunction
 from quorate.objects.protocol.indexes import COUNT_PATH, OPERATORS, PAGING_PARAMETERS, Index
 from quorate.objects.protocol.request_id import MAX_GENERATION
 from quorate.objects.protocol.task_info import TaskFilter, TaskPage

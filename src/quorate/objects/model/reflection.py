@@ -1,27 +1,22 @@
-"""Validates user classes and functions, and encodes states as versioned MessagePack and calls as JSON.
+"""Describes user classes and functions, and converts their states, arguments and results to and from bytes.
 
 An `ObjectType` describes one subclass of `quorate.Object`, and a `RemoteFunction` describes one method or transaction.
-Both reject definitions that are valid Python but would lose state or could not be called over HTTP. States are stored
-as deterministic MessagePack together with a schema number and the class version, and callers see them as JSON.
+They depend on each other, because a class has methods whose arguments and results may be objects. Both reject invalid
+definitions, with the checks in `declarations`. Callers see JSON, and `stored_state` defines the form that is stored.
 """
 
 from __future__ import annotations
 
 import copy
 import dataclasses
-import enum
 import inspect
-import re
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Mapping, Sequence, Set
 from contextlib import suppress
-from datetime import date, datetime
-from decimal import Decimal
+from datetime import datetime
 from functools import cached_property, lru_cache, partial
-from math import inf
-from types import FunctionType, NoneType, UnionType
-from typing import Annotated, Any, ClassVar, Final, Generic, Literal, Self, TypeVar, Union, cast, get_args, get_origin
-from uuid import UUID
+from types import FunctionType, NoneType
+from typing import Any, Final, Generic, Literal, TypeVar, cast, get_args, get_origin
 
 import msgspec
 
@@ -36,125 +31,55 @@ from quorate.objects.model.base import (
     receiver_count,
     to_url_name,
 )
-from quorate.objects.model.json_values.decoder import InputDecoder, OutputDecoder
-from quorate.objects.model.json_values.encoder import (
-    KEY_MEMBER,
-    VERSION_MEMBER,
-    JsonEncoder,
-    check_unchanged,
+from quorate.objects.model.declarations import (
+    check_attributes,
+    check_json_form,
+    check_synchronous,
+    class_attribute,
+    function_type_hints,
+    has_non_json_keys,
+    object_fields,
+    parameter_type,
+    public_methods,
+    result_type,
+    value_kinds,
+    walk_types,
 )
+from quorate.objects.model.json_values.decoder import InputDecoder, OutputDecoder
+from quorate.objects.model.json_values.encoder import KEY_MEMBER, VERSION_MEMBER, JsonEncoder, check_unchanged
 from quorate.objects.model.json_values.known_fields import UNSET_FIELDS
 from quorate.objects.model.read_only import make_read_only
-from quorate.objects.protocol.indexes import MAX_INDEXES, Index, ValueKind, with_entries
+from quorate.objects.model.stored_state import (
+    FLOAT_MARKER,
+    MAX_STATE_BYTES,
+    NewerSchema,
+    SchemaMismatchError,
+    StateFormats,
+    StoredObject,
+    TooLarge,
+    check_finite,
+)
+from quorate.objects.protocol.indexes import MAX_INDEXES, Index, with_entries
 from quorate.objects.protocol.messages import ClassVersions
-from quorate.objects.protocol.schema_parts import NO_SCHEMA
-from quorate.values.accepted_types import Use, check_type, decorator_problems
+from quorate.values.accepted_types import Use, check_type
 from quorate.values.codec import AttributesCodec
-from quorate.values.constraints import (
-    Constraints,
-    transforms_text,
-)
+from quorate.values.constraints import Constraints, transforms_text
 from quorate.values.declared_types import UNDECLARED, DeclaredType, has_subclasses
-from quorate.values.models import (
-    aliased_type,
-    derives_from,
-    is_json_alias,
-    is_model,
-    map_arguments,
-    stored_type,
-)
+from quorate.values.models import derives_from, is_model, stored_type
 from quorate.values.object_codecs import ObjectCodecBuilder, convert_integers
 from quorate.values.plain_values import PlainState
 from quorate.values.pydantic_json import decode_argument, json_type, needs_pydantic
 from quorate.values.schema import resolve_hints
-from quorate.values.type_codecs import NotInLayout, SerializationError, decode_marker
+from quorate.values.type_codecs import NotInLayout, SerializationError
 
 O = TypeVar("O", bound=ObjectBase)  # noqa: E741
-Upgrade = Callable[[PlainState], PlainState]
-"""Runs a class's migration on a state, and returns that state. Raises `SchemaMismatchError`."""
 
 Mode = Literal["input", "task", "output", "check"]
 """Who decodes JSON: a node for a call or for a stored task, a client, or a node that checks its own result."""
 
-MAX_STATE_BYTES: Final = 1 << 20
-PLAIN_TYPES: Final = (int, float, str, bytes, list, dict, set, tuple)
 DICT_SUBCLASSES: Final = (Counter, OrderedDict, defaultdict)
 
-_FLOAT_MARKER: Final = 0xCB
-"""The byte that starts a 64-bit float in MessagePack."""
-_NON_FINITE_PATTERN: Final = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
-
-_VALUE_KINDS: Final[tuple[tuple[Any, ValueKind], ...]] = (
-    (str, "string"),
-    (bool, "boolean"),
-    (int | float | Decimal, "number"),
-    (datetime, "date-time"),
-    (date, "date"),
-    (UUID, "uuid"),
-)
-"""The types that can be indexed. A subclass precedes its base."""
-
 _OBJECT_TYPE_ATTR: Final = "_quorate_kind"
-
-
-class SchemaMismatchError(Exception):
-    """Raised when a stored state cannot be decoded by the current version of its class."""
-
-    def __init__(self, summary: str, detail: str = "") -> None:
-        super().__init__(f"{summary}: {detail}" if detail else summary)
-        self.summary = summary
-        """The part that callers may see. The detail can contain exception text and stored values."""
-
-
-class NewerSchema(BaseException):
-    """Abandons work that meets data of a later schema, or that could only write data of a retired one."""
-
-
-class StateFormats:
-    """The encodings of one class's states. Without registered schemas there is only one, which has every field."""
-
-    def __init__(self, codec: AttributesCodec) -> None:
-        self._codec = codec
-
-    @cached_property
-    def writers(self) -> Sequence[tuple[int, AttributesCodec]]:
-        """The number and the codec of each schema in which a state may be written, oldest first."""
-        return [(NO_SCHEMA, self._codec)]
-
-    def reader(self, number: int) -> AttributesCodec:
-        """Return the codec for the states of a schema. Raises `NewerSchema` or `SchemaMismatchError`."""
-        return self._codec
-
-    def needs_upgrade(self, number: int, version: int) -> bool:
-        """Return whether the code of a schema already needed its `__upgrade__` for a state of this class version."""
-        return False
-
-    def add_omitted_fields(self, number: int, state: PlainState) -> None:
-        """Complete a state of an older class version with the fields that this version gained after that schema."""
-
-    def migrate(self, number: int, load: Callable[[], PlainState], upgrade: Upgrade) -> dict[str, Any]:
-        """Return the current fields for a state of an older class version, of which `load` returns a new copy."""
-        fields = self.reader(number).decode_migrated(migrated := upgrade(load()))
-        migrated.check_classes_kept()
-        return fields
-
-
-class StoredObject(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The stored form of an object: the schema number, the class version and the encoded fields."""
-
-    schema: int
-    """Comes first, where `schema_parts.state_part` finds it."""
-    version: int
-    fields: msgspec.Raw
-    shared: Sequence[int] = ()
-    """See `plain_values.shared_positions`. Omitted if nothing is shared, unless index entries follow."""
-
-    def to_plain(self, formats: StateFormats, edit: Callable[[PlainState], None] | None = None) -> PlainState:
-        state = PlainState(bytes(self.fields), self.shared)
-        formats.add_omitted_fields(self.schema, state)
-        if edit is not None:
-            edit(state)
-        return state
 
 
 class RemoteFunction:
@@ -180,14 +105,14 @@ class RemoteFunction:
                 raise TypeError(
                     f"{label}: the parameter `{parameter.name}` has no type annotation; write `{parameter.name}: ...`"
                 )
-            check_type(hints[parameter.name], label, argument_use, _object_fields)
-            default, hint = parameter.default, _parameter_type(hints[parameter.name], parameter, label)
+            check_type(hints[parameter.name], label, argument_use, object_fields)
+            default, hint = parameter.default, parameter_type(hints[parameter.name], parameter, label)
             if default is parameter.empty:
                 fields.append((parameter.name, hint))
             else:
                 fields.append((parameter.name, hint, _struct_default(default)))
             self._positional_count += parameter.kind is not parameter.KEYWORD_ONLY
-        check_type(hints.get("return"), label, argument_use if is_activity(function) else Use.RESULT, _object_fields)
+        check_type(hints.get("return"), label, argument_use if is_activity(function) else Use.RESULT, object_fields)
         self.return_type = result_type(hints)
         name = "".join(part.capitalize() for part in label.replace(".", "_").split("_"))
         self.arguments_struct = msgspec.defstruct(f"{name}Arguments", fields, kw_only=True, forbid_unknown_fields=True)
@@ -207,7 +132,7 @@ class RemoteFunction:
         options = [item for part in result.walk(into_models=False) for item in part.options]
         has_validator = any(derives_from(type(item), "AfterValidator") or transforms_text(item) for item in options)
         self._result_constraints = Constraints({"result": result}) if has_validator else None
-        _check_json_form(hints.get("return"), label)
+        check_json_form(hints.get("return"), label)
         self._trusted_return_type = (
             self.return_type if self.return_type in (int, str, bool, NoneType) and not has_validator else None
         )
@@ -222,7 +147,7 @@ class RemoteFunction:
         """The reason why a task cannot carry the arguments, or an empty string."""
         try:
             for declared in self._parameter_types.values():
-                check_type(declared.hint, self.run.__name__, Use.TASK_ARGUMENT, _object_fields)
+                check_type(declared.hint, self.run.__name__, Use.TASK_ARGUMENT, object_fields)
         except TypeError as error:
             return str(error)
         return ""
@@ -318,12 +243,12 @@ class ObjectType(Generic[O]):
         if "__init__" in vars(cls):
             raise TypeError(f"{cls.__name__} has an `__init__` that would never be called: remove @dataclass")
         hints = resolve_hints(cls, cls.__name__)
-        self.hints = {name: stored_type(hint) for name, hint in (_object_fields(cls) or {}).items()}
+        self.hints = {name: stored_type(hint) for name, hint in (object_fields(cls) or {}).items()}
         """The type of each state field."""
-        _check_attributes(cls, hints)
+        check_attributes(cls, hints)
         use = Use.PRIVATE_STATE if "read" in self.disabled else Use.STATE
         for name in self.hints:
-            check_type(hints[name], f"{cls.__name__}.{name}", use, _object_fields)
+            check_type(hints[name], f"{cls.__name__}.{name}", use, object_fields)
         self._inspect_fields()
         classes = [get_origin(hint) or hint for hint in walk_types(self.hints.values())]
         self.has_models = any(map(is_model, classes))
@@ -331,7 +256,7 @@ class ObjectType(Generic[O]):
         self._check_constraints_apply()
         self.indexes = {name: self._define_index(name) for name in cls._quorate_indexes}
         self.methods = {
-            name: RemoteFunction(method, f"{cls.__name__}.{name}") for name, method in _public_methods(cls).items()
+            name: RemoteFunction(method, f"{cls.__name__}.{name}") for name, method in public_methods(cls).items()
         }
         self._stored_decoder = msgspec.msgpack.Decoder(StoredObject)
         self._private_methods: dict[str, RemoteFunction] = {}
@@ -349,7 +274,7 @@ class ObjectType(Generic[O]):
         self.formats = StateFormats(codec)
         self.declaration = " ".join([str(self.version), codec.schema_text, *cls._quorate_indexes])
         self.has_mutable_fields = not codec.is_immutable
-        if invalid_hint := next(filter(_has_non_json_keys, walk_types(self.hints.values())), None):
+        if invalid_hint := next(filter(has_non_json_keys, walk_types(self.hints.values())), None):
             raise TypeError(
                 f"{cls.__name__}: dict keys must be strings, numbers or dates, so {invalid_hint} is not supported"
             )
@@ -358,7 +283,7 @@ class ObjectType(Generic[O]):
         """Whether every field has a default. If so, an object that was never written still has a state."""
         for name, value in self.defaults.items():
             try:
-                _check_finite(
+                check_finite(
                     AttributesCodec({name: self.hints[name]}, "", builder_class=ObjectCodecBuilder).encode(
                         {name: value}
                     )
@@ -388,7 +313,7 @@ class ObjectType(Generic[O]):
             raise TypeError(
                 f"{name} has no field `{field}` to index; its fields are: {', '.join(self.hints) or 'none'}"
             )
-        kinds = _value_kinds(self.hints[field])
+        kinds = value_kinds(self.hints[field])
         if len(kinds) != 1 or (kind := kinds.pop()) is None:
             raise TypeError(
                 f"{name}.{field} cannot have an index: its type must be one of str, int, float, Decimal, bool, date, "
@@ -488,8 +413,8 @@ class ObjectType(Generic[O]):
         if self.indexes:  # They follow the size check, so that a new index never makes an object unreadable.
             entries = {index.id: index.encode(values[name]) for name, index in self.indexes.items()}
             data = with_entries(data, msgspec.msgpack.encode(entries))
-        if _FLOAT_MARKER in state and data != stored:
-            _check_finite(state)
+        if FLOAT_MARKER in state and data != stored:
+            check_finite(state)
         return data
 
     @cached_property
@@ -572,7 +497,7 @@ class ObjectType(Generic[O]):
     def state_struct(self) -> type[msgspec.Struct]:
         """The type of the JSON object that callers see when they read the fields."""
         for name, hint in self.hints.items():
-            _check_json_form(hint, f"{self.cls.__name__}.{name}")
+            check_json_form(hint, f"{self.cls.__name__}.{name}")
         defaults = {name: _struct_default(value) for name, value in self.defaults.items()}
         fields = [
             (name, json_type(hint), *([defaults[name]] if name in defaults else []))
@@ -623,15 +548,6 @@ class ObjectType(Generic[O]):
         return self._instantiate(key, 0, msgspec.structs.asdict(fields))
 
 
-class TooLarge(Exception):
-    """Raised when an object's encoded state exceeds `MAX_STATE_BYTES`. Clients see this class name in responses."""
-
-    def __init__(self, size: int) -> None:
-        super().__init__(
-            f"the state would be {size} bytes, but the limit is {MAX_STATE_BYTES}: split it across several objects"
-        )
-
-
 def object_type_of(cls: type[O]) -> ObjectType[O]:
     """Return the cached `ObjectType` of a class. Raises `TypeError` if the class cannot be served."""
     object_type = vars(cls).get(_OBJECT_TYPE_ATTR) if isinstance(cls, type) else None
@@ -641,48 +557,6 @@ def object_type_of(cls: type[O]) -> ObjectType[O]:
         object_type = getattr(cls, "_quorate_type_class", ObjectType)(cls)
         setattr(cls, _OBJECT_TYPE_ATTR, object_type)
     return cast("ObjectType[O]", object_type)
-
-
-def function_type_hints(function: Callable[..., Any], label: str) -> dict[str, Any]:
-    """Return the type hints of a method or transaction. They may refer to classes nested in the method's class."""
-    owner = getattr(function, OWNER_ATTR, None)
-    attributes = {name: inspect.getattr_static(owner, name) for name in dir(owner) if not name.startswith("__")}
-    hints = resolve_hints(
-        function, label, {name: value for name, value in attributes.items() if isinstance(value, type)}
-    )
-
-    def resolve_self(hint: Any) -> Any:
-        return owner if hint is Self and owner is not None else map_arguments(hint, resolve_self)
-
-    return {name: resolve_self(hint) for name, hint in hints.items()}
-
-
-def result_type(hints: Mapping[str, Any]) -> Any:
-    """Return the type that msgspec decodes for the result of a function with these hints."""
-    hint = hints.get("return", Any)
-    return Any if hint is object else json_type(stored_type(hint))
-
-
-def _parameter_type(hint: Any, parameter: inspect.Parameter, label: str) -> Any:
-    """Return the type that msgspec decodes for a parameter. Raises `TypeError` if a constraint would be ignored."""
-    if derives_from(type(parameter.default), "FieldInfo"):
-        raise TypeError(f"{label}: Field() is not a default value; write `{parameter.name}: Annotated[..., Field()]`")
-    decoded_type = json_type(hint)
-    _check_json_form(hint, label)
-    for part in walk_types([decoded_type], into_models=False):
-        defaults = [field.default for field in dataclasses.fields(part)] if dataclasses.is_dataclass(part) else []
-        has_field_info = any(derives_from(type(default), "FieldInfo") for default in defaults)
-        is_constraint = isinstance(part, type) and stored_type(part) is not part  # such as `AwareDatetime`
-        if (
-            has_field_info
-            or is_constraint
-            or (needs_pydantic(part) and (not isinstance(part, type) or dataclasses.is_dataclass(part)))
-        ):
-            raise TypeError(
-                f"{label}: pydantic cannot validate {part} inside a dataclass or Struct, a TypedDict or a type alias; "
-                "make that class a BaseModel"
-            )
-    return decoded_type
 
 
 def decode_custom_type(hint: Any, value: Any, mode: Mode = "output") -> Any:
@@ -745,58 +619,10 @@ encode_outbound: Final = JsonEncoder("outbound", _field_types).encode
 _STATE_ENCODER: Final = JsonEncoder("state", _field_types)
 
 
-def _object_fields(cls: type) -> Mapping[str, Any] | None:
-    """Return the annotations of the state for `check_type`. The class's `ObjectType` may not be complete yet."""
-    if not issubclass(cls, ObjectBase):
-        return {} if is_crdt(cls) else None
-    hints, built_in = resolve_hints(cls, cls.__name__), inspect.get_annotations(ObjectBase)
-    return {name: hint for name, hint in hints.items() if name not in built_in and not _is_constant(cls, name, hint)}
-
-
 def may_have_secrets(declared: DeclaredType) -> bool:
     """Return whether a type contains a secret, also in the state of an object."""
     classes = [part.cls for part in declared.walk() if issubclass(part.cls, ObjectBase)]
     return declared.has_secrets or any(field.has_secrets for cls in classes for field in _field_types(cls).values())
-
-
-def class_attribute(cls: type, name: str) -> Any:
-    return next((vars(base)[name] for base in cls.__mro__ if name in vars(base)), NO_DEFAULT)
-
-
-def walk_types(hints: Iterable[Any], into_models: bool = True) -> Iterator[Any]:
-    """Yield each hint once, including nested type arguments and the field types of dataclasses and similar classes."""
-    stack = [*hints]
-    seen: list[Any] = []  # not a set, because an annotation may be unhashable
-    while stack:
-        hint = stack.pop()
-        if hint in seen:
-            continue
-        seen.append(hint)
-        yield hint
-        stack += get_args(hint)
-        origin = get_origin(hint) or hint
-        if (aliased := aliased_type(origin)) is not None:
-            stack.append(aliased)
-        elif (hasattr(origin, "__required_keys__") and not into_models) or (
-            isinstance(origin, type) and _has_fields(origin) and (into_models or not is_model(origin))
-        ):
-            stack += resolve_hints(origin, origin.__qualname__).values()
-
-
-def _value_kinds(hint: Any) -> set[ValueKind | None]:
-    """Return the kinds of the values that an annotation allows. None stands for those that cannot be indexed."""
-    origin, parts = get_origin(hint), get_args(hint)
-    if origin in (Annotated, Final):
-        parts = parts[:1]
-    elif origin is Literal:
-        parts = tuple(map(type, parts))
-    elif isinstance(hint, enum.EnumType):
-        parts = tuple(type(member.value) for member in cast(Any, hint))
-    elif aliased := getattr(hint, "__supertype__", None) or getattr(hint, "__value__", None):
-        parts = (aliased,)
-    elif origin not in (Union, UnionType):
-        return {next((kind for base, kind in _VALUE_KINDS if isinstance(hint, type) and issubclass(hint, base)), None)}
-    return {kind for part in parts if part is not NoneType for kind in _value_kinds(part)}
 
 
 def _is_plain(declared: DeclaredType) -> bool:
@@ -807,109 +633,6 @@ def _is_plain(declared: DeclaredType) -> bool:
     return not (omits_defaults or issubclass(cls, datetime | Set) or needs_pydantic(cls))
 
 
-def _has_fields(cls: type) -> bool:
-    return dataclasses.is_dataclass(cls) or issubclass(cls, msgspec.Struct) or hasattr(cls, "_fields") or is_model(cls)
-
-
-def _has_non_json_keys(hint: Any) -> bool:
-    """Return whether the hint is a mapping whose keys cannot be the keys of a JSON object."""
-    origin, type_args = get_origin(hint), get_args(hint)
-    if not isinstance(origin, type) or not issubclass(origin, Mapping):
-        return False
-    keys = [get_origin(key) or key for key in walk_types(type_args[:1])]
-    return any(
-        isinstance(key, type) and (issubclass(key, bool | tuple | Set | NoneType) or key is Any or _has_fields(key))
-        for key in keys
-    )
-
-
-def _check_finite(state: bytes) -> None:
-    """Raise `SerializationError` if the state contains infinity or NaN.
-
-    JSON cannot represent these values, so callers could read neither the object nor a list that contains it.
-    """
-    if _NON_FINITE_PATTERN.search(state):  # the pattern can also match other data, so decode to be sure
-        for name, value in msgspec.msgpack.decode(state).items():
-            if _has_non_finite(value):
-                raise SerializationError(f"`{name}` is infinite or NaN, which JSON cannot represent: use None")
-
-
-def _has_non_finite(value: Any) -> bool:
-    if isinstance(value, msgspec.msgpack.Ext):
-        return _has_non_finite(decode_marker(value))
-    if isinstance(value, dict):
-        return any(map(_has_non_finite, [*value, *value.values()]))
-    return (
-        any(map(_has_non_finite, value)) if isinstance(value, list | tuple) else value != value or value in (inf, -inf)
-    )
-
-
-def _is_constant(cls: type, name: str, hint: Any) -> bool:
-    """Return whether the annotation declares a class constant instead of a state field."""
-    origin = get_origin(hint) or hint
-    return origin is ClassVar or (origin is Final and class_attribute(cls, name) is not NO_DEFAULT)
-
-
-def _check_attributes(cls: type[ObjectBase], hints: Mapping[str, Any]) -> None:
-    """Raise `TypeError` for class attributes that Python accepts, but that would cause lost or stale state."""
-    for problem in decorator_problems(cls):
-        raise TypeError(problem)
-    for name in [name for name in dir(cls) if not name.startswith("_")]:
-        attribute, label = inspect.getattr_static(cls, name), f"{cls.__name__}.{name}"
-        if _is_ignored_option(cls, name, attribute) and (name not in hints or _is_constant(cls, name, hints[name])):
-            raise TypeError(
-                f"{label} has no effect as an attribute: write `class {cls.__name__}(..., {name}={attribute!r})`, or "
-                f"name it `{name.upper()}` if it is your own constant"
-            )
-        if name in hints:
-            if inspect.ismemberdescriptor(attribute):
-                raise TypeError(f"{label} is in `__slots__`, which objects do not support: remove `__slots__`")
-        elif isinstance(attribute, cached_property) or hasattr(attribute, "cache_clear"):
-            raise TypeError(f"{label} would return a stale result after the object changes: remove the cache")
-        elif isinstance(attribute, PLAIN_TYPES) and not name.isupper():
-            field = "crdt.Register[...]" if cls._quorate_is_eventual else f"{type(attribute).__name__} = ..."
-            raise TypeError(
-                f"{label} has no type annotation, so it would not be stored: write `{name}: "
-                f"{field}`, or `{name}: ClassVar = ...` for a class constant"
-            )
-
-
-def _is_ignored_option(cls: type[ObjectBase], name: str, value: object) -> bool:
-    """Return whether a class constant has the name and the type of a keyword of the class statement."""
-    if name == "version":
-        return type(value) is int and value != cls._quorate_version
-    if name == "indexes":
-        return isinstance(value, str | list | tuple | Set) and all(isinstance(item, str) for item in value)
-    return name in ("allow_read", "allow_list", "allow_delete") and isinstance(value, bool)
-
-
-def _check_json_form(hint: Any, label: str) -> None:
-    """Raise `TypeError` for a type whose values could not be read back from JSON."""
-    if any(map(is_json_alias, walk_types([json_type(stored_type(hint))], into_models=False))):
-        raise TypeError(f"{label}: a dataclass or Struct cannot contain pydantic.JsonValue; use quorate.JsonValue")
-
-
 def _struct_default(value: Any) -> Any:
     is_immutable = isinstance(value, int | float | str | bytes | tuple | frozenset) or value is None
     return value if is_immutable else msgspec.field(default_factory=lambda: copy.deepcopy(value))
-
-
-def _public_methods(cls: type) -> dict[str, Callable[..., Any]]:
-    methods: dict[str, Callable[..., Any]] = {}
-    for name in dir(cls):
-        method = getattr(cls, name)
-        if name.startswith("_") or not isinstance(method, FunctionType) or not hasattr(method, OWNER_ATTR):
-            continue
-        if isinstance(inspect.getattr_static(cls, name), staticmethod):
-            continue
-        check_synchronous(method, f"{cls.__name__}.{name}")
-        methods[name] = method
-    return methods
-
-
-def check_synchronous(method: Callable[..., Any], label: str) -> None:
-    if inspect.iscoroutinefunction(method) or inspect.isgeneratorfunction(method):
-        raise TypeError(
-            f"{label} must be synchronous, so it cannot use `async` or `yield`; to access other objects, write a "
-            "function with @quorate.transaction"
-        )

@@ -19,35 +19,15 @@ from typing import Any, Final
 import msgspec
 
 from quorate.objects.model.base import ObjectBase, public_base, receiver_count
+from quorate.objects.model.declarations import function_type_hints
 from quorate.objects.model.deferred_calls import build_path
 from quorate.objects.model.json_values.encoder import has_hidden_values
-from quorate.objects.model.reflection import (
-    ObjectType,
-    RemoteFunction,
-    encode_input,
-    function_type_hints,
-    object_type_of,
-)
+from quorate.objects.model.reflection import ObjectType, RemoteFunction, encode_input, object_type_of
 from quorate.objects.protocol.indexes import Index
 from quorate.objects.protocol.messages import ACTIVITY_SCHEME, SHOW_ARGUMENTS
 from quorate.objects.protocol.schema_parts import SchemaPart, function_part_name, result_part_name
-from quorate.values.layout import (
-    ROOT,
-    Change,
-    Comparison,
-    Difference,
-    Field,
-    Layout,
-    Presence,
-    Record,
-    Type,
-)
-from quorate.values.layout_builder import (
-    DeclaredField,
-    JsonLayoutBuilder,
-    LayoutBuilder,
-    declared_field,
-)
+from quorate.values.layout import ROOT, Change, Comparison, Difference, Field, Layout, Presence, Record, Type
+from quorate.values.layout_builder import DeclaredField, JsonLayoutBuilder, LayoutBuilder, declared_field
 
 _HASH_CHARS: Final = 32
 _SAMPLE_VALUES: Final[Mapping[Any, Any]] = MappingProxyType({int: 1, float: 1.5, str: "text", bool: True})

@@ -23,8 +23,9 @@ from quorate.objects.model.base import (
 )
 from quorate.objects.model.deferred_calls import TaskBuilder, validate_key
 from quorate.objects.model.object import Object
-from quorate.objects.model.reflection import NewerSchema, ObjectType, StateFormats, TooLarge, object_type_of
+from quorate.objects.model.reflection import ObjectType, object_type_of
 from quorate.objects.model.savepoint import Restorable
+from quorate.objects.model.stored_state import NewerSchema, StateFormats, TooLarge
 from quorate.objects.protocol.messages import ObjectName, ObjectState, ObjectWrite
 from quorate.values.declared_types import UNDECLARED
 from quorate.values.type_codecs import SerializationError

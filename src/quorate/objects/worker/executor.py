@@ -73,15 +73,9 @@ from quorate.objects.model.loader import UserCode
 from quorate.objects.model.object import Object
 from quorate.objects.model.read_analysis import method_only_reads
 from quorate.objects.model.references import inspect_state
-from quorate.objects.model.reflection import (
-    NewerSchema,
-    ObjectType,
-    RemoteFunction,
-    SchemaMismatchError,
-    StateFormats,
-    TooLarge,
-)
+from quorate.objects.model.reflection import ObjectType, RemoteFunction
 from quorate.objects.model.schema import parse_schema
+from quorate.objects.model.stored_state import NewerSchema, SchemaMismatchError, StateFormats, TooLarge
 from quorate.objects.model.transaction import Transaction, check_created
 from quorate.objects.model.undo import FIRST_CALLS, UNDO_PLAN, UndoPlan
 from quorate.objects.protocol.eventual import (

@@ -19,14 +19,7 @@ from typing import Any, Final
 
 import msgspec
 
-from quorate.objects.model.reflection import (
-    NewerSchema,
-    ObjectType,
-    RemoteFunction,
-    SchemaMismatchError,
-    StateFormats,
-    Upgrade,
-)
+from quorate.objects.model.reflection import ObjectType, RemoteFunction
 from quorate.objects.model.schema import (
     Schema,
     added_fields,
@@ -35,6 +28,7 @@ from quorate.objects.model.schema import (
     state_differences,
     state_incompatibility,
 )
+from quorate.objects.model.stored_state import NewerSchema, SchemaMismatchError, StateFormats, Upgrade
 from quorate.objects.protocol.messages import Callback, TaskSpec
 from quorate.objects.protocol.schema_parts import (
     NO_SCHEMA,

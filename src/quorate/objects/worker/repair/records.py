@@ -12,7 +12,8 @@ import msgspec
 from quorate.objects.model.deferred_calls import validate_key
 from quorate.objects.model.errors import is_user_file
 from quorate.objects.model.json_values.encoder import check_unchanged
-from quorate.objects.model.reflection import ObjectType, SchemaMismatchError, StateFormats, encode_input
+from quorate.objects.model.reflection import ObjectType, encode_input
+from quorate.objects.model.stored_state import SchemaMismatchError, StateFormats
 from quorate.objects.protocol.messages import BatchResult, CallBatch, CallResult
 from quorate.objects.protocol.repair_messages import (
     ObjectRecord,

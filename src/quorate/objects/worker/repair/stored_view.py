@@ -11,7 +11,8 @@ from typing import Any, Final
 
 import msgspec
 
-from quorate.objects.model.reflection import ObjectType, StateFormats
+from quorate.objects.model.reflection import ObjectType
+from quorate.objects.model.stored_state import StateFormats
 from quorate.objects.protocol.repair_messages import RepairRefused
 from quorate.objects.protocol.schema_parts import NO_SCHEMA
 from quorate.objects.worker.repair.client_view import match_items

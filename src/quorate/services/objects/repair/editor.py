@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 
 from quorate.objects.model.base import to_url_name
-from quorate.objects.model.reflection import StoredObject
+from quorate.objects.model.stored_state import StoredObject
 from quorate.objects.protocol.indexes import Query
 from quorate.objects.protocol.messages import READ_FIELDS, BatchResult, Catalogue, ObjectName, Problem
 from quorate.objects.protocol.repair_messages import (
@@ -43,12 +43,7 @@ from quorate.services.objects.eventual.coordinator import Coordinator
 from quorate.services.objects.eventual.requests import EventualOptions, EventualResult, Replicas
 from quorate.services.objects.execution.result import STRONG_READ, await_result
 from quorate.services.objects.routing.listing import MAX_PAGE_SIZE, KeyLister
-from quorate.services.objects.routing.messages import (
-    CommandOutcome,
-    ObjectRows,
-    ReadObjects,
-    SubmitCommand,
-)
+from quorate.services.objects.routing.messages import CommandOutcome, ObjectRows, ReadObjects, SubmitCommand
 from quorate.services.objects.routing.shard_client import RETRY_DELAY_S, RequestLost, ShardClient, ShardGone
 from quorate.services.objects.store.commands import Commit, object_key, object_slot
 from quorate.services.objects.store.state import AbortReason
