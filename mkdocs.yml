@@ -129,19 +129,15 @@ nav:
           - guides/object-transactions.md
           - guides/object-queries.md
           - guides/object-tasks.md
-          - guides/object-stuck-tasks.md
           - guides/object-activities.md
           - guides/object-values.md
           - guides/object-testing.md
           - guides/object-watches.md
           - guides/object-http.md
-          - guides/object-debugging.md
-          - guides/object-export.md
           - guides/object-archive.md
           - guides/object-inheritance.md
           - guides/object-repair.md
           - guides/object-upgrades.md
-          - guides/object-rollouts.md
           - guides/object-old-clients.md
           - guides/read-consistency.md
           - guides/eventual-objects.md
@@ -164,7 +160,6 @@ nav:
       - operations/index.md
       - operations/deploy.md
       - operations/kubernetes.md
-      - operations/deploy-consul-agents.md
       - operations/tls.md
       - operations/reverse-proxy.md
       - operations/access-control.md
@@ -173,7 +168,6 @@ nav:
       - operations/consul-acls.md
       - operations/monitor.md
       - operations/availability.md
-      - operations/service-levels.md
       - operations/doctor.md
       - operations/backup.md
       - operations/upgrade.md
@@ -183,7 +177,6 @@ nav:
       - operations/sharding.md
       - operations/data-nodes.md
       - operations/tuning.md
-      - operations/capacity.md
       - operations/migrate-from-etcd.md
       - operations/migrate-from-zookeeper.md
       - operations/migrate-from-consul.md
@@ -191,7 +184,6 @@ nav:
       - operations/troubleshoot.md
       - operations/transactions-in-doubt.md
       - operations/disaster-recovery.md
-      - operations/lost-history.md
       - operations/shard-recovery.md
   - Concepts:
       - concepts/index.md
@@ -239,8 +231,6 @@ nav:
       - reference/consul-checks.md
       - reference/benchmarks.md
       - reference/survey.md
-      - reference/twophase-benchmarks.md
-      - reference/measurements.md
       - reference/glossary.md
   - Internals:
       - internals/index.md
@@ -249,17 +239,12 @@ nav:
       - internals/flow-control.md
       - internals/storage.md
       - internals/formats.md
-      - internals/raft.md
-      - internals/paxos.md
-      - internals/zab.md
+      - internals/protocols.md
       - internals/membership.md
       - internals/leadership.md
-      - internals/etcd.md
       - internals/http2.md
       - internals/simulator.md
-      - internals/bugs.md
       - Test evidence: internals/evidence.md
-      - internals/evidence-history.md
       - internals/add-a-service.md
       - internals/dependencies.md
       - internals/releasing.md

@@ -5,7 +5,7 @@
     python bench/capacity.py --only orders-1000
 
 Each case fills a new node up to its quota, and then takes a snapshot. It prints the number of items and the peak
-resident memory of the node and of its worker processes. docs/operations/capacity.md has the results.
+resident memory of the node and of its worker processes. docs/operations/tuning.md has the results.
 """
 
 from __future__ import annotations

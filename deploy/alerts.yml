@@ -161,7 +161,7 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of the {{ $labels.service }} requests in cluster {{ $labels.cluster }} fail"
           description: "These are server errors. Run `quorate doctor`, and see the codes in quorate_request_errors_total."
-          runbook: docs/operations/service-levels.md#requests-fail
+          runbook: docs/operations/monitor.md#requests-fail
       - alert: QuorateDataDiverged
         expr: max by (cluster, service, shard) (quorate_divergent_voters) > 0
         labels: {severity: critical}
@@ -175,14 +175,14 @@ groups:
         annotations:
           summary: "A voter in cluster {{ $labels.cluster }} returned with fewer entries than it had acknowledged"
           description: "Its disk was rolled back or has lost writes. Run `quorate doctor` to find the node."
-          runbook: docs/operations/lost-history.md#a-voter-has-lost-acknowledged-entries
+          runbook: docs/operations/disaster-recovery.md#a-voter-has-lost-acknowledged-entries
       - alert: QuorateHistoryConflict
         expr: max by (cluster) (quorate_condition{code="history_conflict"}) > 0
         labels: {severity: critical}
         annotations:
           summary: "Nodes of cluster {{ $labels.cluster }} have committed conflicting entries"
           description: "Do not wipe the unready node. It may hold the only copy of acknowledged writes."
-          runbook: docs/operations/lost-history.md#committed-entries-conflict
+          runbook: docs/operations/disaster-recovery.md#committed-entries-conflict
       # The timestamp is 0 until a backup succeeds. Every node exports it, so the alert survives a failover.
       - alert: QuorateBackupOverdue
         expr: |
@@ -309,7 +309,7 @@ groups:
         annotations:
           summary: "1% of the {{ $labels.service }} requests in cluster {{ $labels.cluster }} take longer than {{ $value | humanizeDuration }}"
           description: "Check the disks, the CPU usage and the round-trip times between the nodes."
-          runbook: docs/operations/service-levels.md#requests-are-slow
+          runbook: docs/operations/monitor.md#requests-are-slow
       - alert: QuorateSlowPeer
         expr: histogram_quantile(0.9, rate(quorate_peer_round_trip_seconds_bucket[5m])) > 0.25
         for: 10m
@@ -317,7 +317,7 @@ groups:
         annotations:
           summary: "Round trips from {{ $labels.instance }} to node {{ $labels.peer }} take up to {{ $value | humanizeDuration }}"
           description: "The network or one of the two nodes may be overloaded, or a catch-up may fill the link. Writes slow down, and elections become likely."
-          runbook: docs/operations/service-levels.md#requests-are-slow
+          runbook: docs/operations/monitor.md#requests-are-slow
       - alert: QuorateSlowFsync
         expr: quorate_wal_fsync_in_thread == 1
         for: 15m
@@ -364,7 +364,7 @@ groups:
         annotations:
           summary: "Tasks keep failing in cluster {{ $labels.cluster }}: {{ $value }}"
           description: "Run `quorate task list --state failing` to see their objects and errors."
-          runbook: docs/guides/object-stuck-tasks.md#get-an-alert
+          runbook: docs/guides/object-tasks.md#get-an-alert
       - alert: QuorateTasksOverdue
         expr: sum by (cluster) (max by (cluster, shard) (quorate_overdue_tasks)) > 0
         for: 5m
@@ -372,7 +372,7 @@ groups:
         annotations:
           summary: "Tasks are overdue in cluster {{ $labels.cluster }}: {{ $value }}"
           description: "Run `quorate task list --state overdue` and `quorate doctor`."
-          runbook: docs/guides/object-stuck-tasks.md#get-an-alert
+          runbook: docs/guides/object-tasks.md#get-an-alert
       # Every node reports every queue, but an unready node may have old data. These rules have no `for`, which would
       # start again whenever a queue moves between its own series and queue="(other)".
       - alert: QuorateQueueBacklogOld

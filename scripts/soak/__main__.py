@@ -11,7 +11,7 @@ from pathlib import Path
 from scripts.benchmarks.results import ROOT
 from scripts.benchmarks.run import RunError
 from scripts.soak.catalog import CAMPAIGNS, STEPS
-from scripts.soak.page import write_pages
+from scripts.soak.page import write_page
 from scripts.soak.run import Recorder, command_line
 
 
@@ -23,7 +23,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     run.add_argument("--only", nargs="+", choices=[*names, "campaigns"], default=names, help="run these steps")
     run.add_argument("--again", action="store_true", help="start new runs; the earlier ones stay on record")
     run.add_argument("--scheduler", metavar="ADDRESS", help="a Dask scheduler (default: a cluster on loopback)")
-    commands.add_parser("page", help="update the evidence page and its history")
+    commands.add_parser("page", help="update the evidence page")
     campaigns = commands.add_parser("campaigns", help="run the campaigns on the working tree, and record nothing")
     campaigns.add_argument("seed", type=int)
     campaigns.add_argument("seeds", type=int)
@@ -38,7 +38,7 @@ def main(arguments: Sequence[str], root: Path = ROOT) -> int:
         steps = [step for step in STEPS if step.name in names]
         return 0 if Recorder(root, options.scheduler).run(steps, options.again) else 1
     if options.command == "page":
-        write_pages(root)
+        write_page(root)
         return 0
     for campaign in CAMPAIGNS.values():
         command = campaign.command(campaign.seeds(options.seed, options.seeds))

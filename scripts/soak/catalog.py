@@ -1,4 +1,4 @@
-"""The steps of `make soak`, and the guarantees, faults and outside programs that the evidence page lists."""
+"""The steps of `make soak`, and the guarantees, faults and outside programs that the evidence page reports."""
 
 from __future__ import annotations
 

@@ -108,7 +108,7 @@ def replace_section(page: Path, name: str, *blocks: str) -> None:
     page.write_text(text[: text.index(start)] + section + text[text.index(end) :], encoding="utf-8")
 
 
-def write_pages(root: Path) -> None:
+def write_page(root: Path) -> None:
     """Replace the text between the markers of the evidence page."""
     current = current_runs(load_results(root).values(), STEPS)
     replace_section(root / PAGE, "the summary", *summary_blocks(current))

@@ -24,7 +24,7 @@ from scripts.soak.results import RESULTS_DIR, Outcome, Results, Run, current_run
 
 WORK_DIR = "build/soak"
 JOURNAL = "journal.jsonl"
-OUTPUT_PATHS = (RESULTS_DIR, "tests/mutation/seeds.*", "docs/internals/evidence*.md")
+OUTPUT_PATHS = (RESULTS_DIR, "tests/mutation/seeds.*", "docs/internals/evidence.md")
 """The procedure itself changes these paths, so they may differ from the commit."""
 SOURCE_PATHSPEC = ("--", ".", *(f":!{path}" for path in OUTPUT_PATHS))
 SAVE_INTERVAL_S = 15

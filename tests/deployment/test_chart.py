@@ -264,7 +264,7 @@ def test_scale_the_data_nodes(release: HelmRelease, client: ClientPod) -> None:
 
 
 def test_agent_serves_its_machine(release: HelmRelease, kubernetes: Kubernetes) -> None:
-    release.as_operator(documented_script("deploy-consul-agents.md", "agent-credentials.sh"))
+    release.as_operator(documented_script("consul-agent.md", "agent-credentials.sh"))
     kubernetes.shell("""
         kubectl create namespace quorate-agents
         kubectl label namespace quorate-agents pod-security.kubernetes.io/enforce=privileged

@@ -121,9 +121,9 @@ class Deployment:
         host = self.workstation
         host.run(from_guide("deploy", "venv /opt/quorate"))
         host.run("quorate certs client agent; install -Dt /etc/consul.d quorate-certs/{ca.pem,client-agent.*} -m 600")
-        (host.root / "etc/consul.d/tls.hcl").write_text(from_guide("deploy-consul-agents", "internal_rpc"))
+        (host.root / "etc/consul.d/tls.hcl").write_text(from_guide("consul-agent", "internal_rpc"))
         shutil.copy(ROOT / "deploy/quorate-agent.service", host.home)
-        host.run(from_guide("deploy-consul-agents", "enable --now"))
+        host.run(from_guide("consul-agent", "enable --now"))
 
     def wait_until_ready(self, count: int = 3) -> None:
         for node in self.nodes[:count]:

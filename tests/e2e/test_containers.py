@@ -487,7 +487,7 @@ def test_agent_pod_keeps_its_lock_when_replaced_and_stays_live_without_servers(t
 
 
 def operate_agent_pod(directory: Path) -> None:
-    page = (ROOT / "docs" / "operations" / "deploy-consul-agents.md").read_text()
+    page = (ROOT / "docs" / "operations" / "consul-agent.md").read_text()
     shell(re.findall(r"\$ (.*> management.token.*)", page)[0])
     shell("mkdir consul; cp management.token consul")
     servers = install(directory, services=["etcd", "consul"], agents={"enabled": True})

@@ -1,7 +1,7 @@
 """Compares `quorate agent` in front of a Quorate server with a Consul client agent in front of a Consul server.
 
 ACLs deny by default, and each agent's own token may only write its node. The exceptions are those of the servers'
-differential test, and those that a comment here marks with "Exception". docs/reference/consul.md lists them all.
+differential test, and those that a comment here marks with "Exception". docs/reference/consul.md lists the main ones.
 """
 
 from __future__ import annotations

@@ -112,7 +112,7 @@ def test_defaults_require_certificates_and_fit_into_the_memory_limit() -> None:
 
 
 def test_recommended_settings_for_one_service_fit_into_memory_at_the_hard_limit() -> None:
-    page = Page(ROOT / "docs/operations/capacity.md")
+    page = Page(ROOT / "docs/operations/tuning.md")
     pattern = r"^\| (\d+) GiB \| `(\d+)` .* \| `(\d+)` .* \| (\d+) GiB \|$"
     rows = [[*map(int, row)] for row in re.findall(pattern, page.text, re.MULTILINE)]
     assert len(rows) == 4

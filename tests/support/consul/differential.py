@@ -10,7 +10,7 @@ Indexes differ between the servers, so they are compared through their relations
 
 Quorate follows Consul 1.20, and the reference is 1.7. `_without_additions` and `_CHANGED_ERRORS` cover the changes in
 between. The other exceptions are `DIFFERENCES`, `_may_wake_early` and the commented normalizations.
-docs/reference/consul.md lists them all.
+docs/reference/consul.md lists those that can change a client's behavior.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ DelayRange: TypeAlias = tuple[float, float]
 
 LOCAL_DELAY_S: DelayRange = (50e-6, 150e-6)
 FAST_SYNC_S: DelayRange = (50e-6, 300e-6)
-"""The duration of an fsync on a good local disk (see "How to sync" in docs/internals/storage.md)."""
+"""The duration of an fsync on a good local disk."""
 
 
 @dataclass(frozen=True, slots=True)

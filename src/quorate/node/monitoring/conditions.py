@@ -186,14 +186,14 @@ HISTORY_LOST: Final = ConditionType(
     Severity.WARNING,
     (),
     "Within the last hour, a voter returned with fewer entries than it had acknowledged, as after a disk rollback.",
-    f"follow {docs_link('operations/lost-history.md#a-voter-has-lost-acknowledged-entries')}",
+    f"follow {docs_link('operations/disaster-recovery.md#a-voter-has-lost-acknowledged-entries')}",
 )
 HISTORY_CONFLICT: Final = ConditionType(
     "history_conflict",
     Severity.CRITICAL,
     (HealthCheck.READY,),
     "The node and a peer have committed different entries. The node stays ready if its own history has a leader.",
-    f"wipe no node, and follow {docs_link('operations/lost-history.md#committed-entries-conflict')}",
+    f"wipe no node, and follow {docs_link('operations/disaster-recovery.md#committed-entries-conflict')}",
 )
 
 CONDITION_TYPES: Final = (

@@ -18,7 +18,7 @@ of.
 - Replicas whose marks differ are in *conflict*, and ignore each other until one has a new incarnation. Neither needs to
   decide which is right: a side with a quorum continues, and the other has no leader and so keeps its data.
 
-docs/operations/lost-history.md lists the cases that cannot be detected.
+docs/operations/disaster-recovery.md lists the cases that cannot be detected.
 """
 
 from __future__ import annotations
@@ -44,8 +44,8 @@ MAX_MARKS: Final = 128
 """The number of marks in a summary or a snapshot. A term with writes usually has two."""
 LOSS_REPORT_MS: Final = 3_600_000
 """The status lists a voter for this long after it has lost history, although it usually catches up within seconds."""
-LOSS_LINK: Final = docs_link("operations/lost-history.md#a-voter-has-lost-acknowledged-entries")
-CONFLICT_LINK: Final = docs_link("operations/lost-history.md#committed-entries-conflict")
+LOSS_LINK: Final = docs_link("operations/disaster-recovery.md#a-voter-has-lost-acknowledged-entries")
+CONFLICT_LINK: Final = docs_link("operations/disaster-recovery.md#committed-entries-conflict")
 
 
 @dataclass(slots=True)

@@ -1,7 +1,7 @@
 """The etcd v3 service: a replicated multi-version key-value store, and the server that etcd clients connect to.
 
 Start with `frontend`, which connects the components. docs/reference/etcd.md lists the differences from etcd, and
-docs/internals/etcd.md describes the design.
+docs/internals/index.md describes the design.
 
 The replicated state machine is deterministic and runs identically on every node:
 

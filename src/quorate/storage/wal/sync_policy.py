@@ -2,7 +2,7 @@
 
 An inline sync is faster on a fast disk, but it blocks the event loop until the disk responds. A threaded sync adds a
 thread switch, and its completion may wait behind other work on a busy loop, but heartbeats continue while the disk is
-slow. See "How to sync" in docs/internals/storage.md for measurements.
+slow. See "How to sync" in docs/internals/storage.md.
 """
 
 from __future__ import annotations

@@ -75,7 +75,7 @@ class RollbackCluster(ZooKeeperCluster):
     def check_survivor(self, digest: object) -> None:
         self.pass_time(4)
         failing = self.nodes[self.survivor].status().failing(HealthCheck.READY)
-        assert any(each.code == "history_conflict" and "lost-history" in each.advice for each in failing)
+        assert any(each.code == "history_conflict" and "disaster-recovery" in each.advice for each in failing)
         assert self.stores[self.survivor].digest() == digest
         assert self.is_ready(self.absent) and self.is_ready(self.restored)
 
