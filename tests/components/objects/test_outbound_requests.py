@@ -60,7 +60,7 @@ def test_outbound_request_is_not_resent_with_a_new_key_after_too_old() -> None:
 def test_attempt_times_out_although_the_server_keeps_sending(
     scheme: str, start: bytes, through_proxy: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Regression test: six such responses stopped all later requests of their queue forever."""
+    """Without a timeout, six such responses would stop all later requests of their queue forever."""
     done = threading.Event()
 
     def respond_slowly() -> None:

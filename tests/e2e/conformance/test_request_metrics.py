@@ -88,7 +88,7 @@ def test_write_without_a_quorum_is_the_fault_of_the_server(tmp_path: Path) -> No
 
 
 def test_oversized_or_undecodable_grpc_request_is_the_fault_of_the_client(tmp_path: Path) -> None:
-    """Regression test: their codes are those of server faults, so an anonymous client could raise a critical alert."""
+    """Their codes are those of server faults. Counted as such, they would let any client raise a critical alert."""
     with running_drivers(tmp_path, ["etcd"], {}) as drivers:
         driver = drivers["etcd"]
         before = total(driver, ERRORS, fault="client"), total(driver, SERVER_FAULTS)

@@ -356,7 +356,7 @@ def test_violation_is_detected_by_expected_check(check: str, scenario: Callable[
 
 @pytest.mark.parametrize("first", ["leader", "follower that learns of its leader in the same step"])
 def test_late_leader_need_not_have_entries_committed_in_later_term(first: str) -> None:
-    """Regression test for seed 281 of `--protocol paxos` with three nodes.
+    """A late leader is possible with Paxos and three nodes.
 
     Node 2 wins term 2 with a delayed vote from node 1. Meanwhile, node 0 recovers its own entry from term 1 and commits
     it in term 3.

@@ -263,7 +263,8 @@ def _sql_text(statement: object) -> str:
     return statement if isinstance(statement, str) else ""
 
 
-# These listeners ignore sessions without a branch. Adding them to each session took 6% of a transaction's CPU time.
+# These listeners ignore sessions without a branch. They are global because adding them to each session is slow: it
+# costs 6% of a transaction's CPU time.
 
 
 @event.listens_for(Session, "after_begin")

@@ -3,7 +3,7 @@
 These are excluded from `MODULE_GROUPS` although a node spends time in them:
 
 - Definitions of `msgspec.Struct`. msgspec reads the annotations when a class is created, and mypyc does not keep them.
-- `consensus`. It works once per entry, and an entry holds hundreds of commands. Even a sequential writer gained nothing
+- `consensus`. It works once per entry, and an entry holds hundreds of commands. Even a sequential writer gains nothing
   measurable, because it waits mostly for wake-ups and syncs.
 - `net.http2.headers` and `net.grpc.server.request_headers`. They create objects without calling `__init__`, which
   mypyc's classes do not support. A connection decodes each header block only once and caches it.
@@ -12,9 +12,9 @@ These are excluded from `MODULE_GROUPS` although a node spends time in them:
 - Exceptions whose base class is one of our uncompiled exceptions. mypyc 2.5 stores their `__dict__` and their weak
   references in the same field, which crashes the garbage collector.
 - `net.http1.server`. Values that h11 declares as `bytes` are often a `bytearray`, for which compiled code raises
-  `TypeError`. Also, an `await` in a `finally` block re-raised an exception that had been handled long before.
-- The router, the HTTP API and the supervisor in `services.objects`. Compiling them made calls at the leader less
-  than 10% faster, and tripled the amount of C in that group.
+  `TypeError`. Also, an `await` in a `finally` block can re-raise an exception that was handled long before.
+- The router, the HTTP API and the supervisor in `services.objects`. Compiling them makes calls at the leader less
+  than 10% faster, and triples the amount of C in that group.
 
 Everything that is not on the request path is excluded too.
 

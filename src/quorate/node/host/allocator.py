@@ -45,7 +45,7 @@ class HeapTrimmer:
 
 def tune_allocator() -> None:
     """Make the process keep freed memory for reuse. Call this once, at startup."""
-    # Faulting pages in again took a third of the CPU time of listing 500 keys. After a mapped block is freed, glibc
+    # Faulting pages in again takes a third of the CPU time of listing 500 keys. After a mapped block is freed, glibc
     # serves smaller ones from its heap, and keeps up to twice that size free (`M_MMAP_THRESHOLD` in mallopt(3)).
     bytes(HEAP_BUFFER_BYTES)
 
@@ -74,7 +74,7 @@ def _redirect_malloc_trim() -> bool:
 
     The module calls `malloc_trim` after freeing 10,000 blocks, which is every few thousand etcd transactions, and has
     no setting for it. Each call visits every large free block of the whole process. After a compaction of 1.5 million
-    keys, it blocked the event loop for 80 ms about once per second, which moved the leadership. HAProxy intercepts
+    keys, it blocks the event loop for 80 ms about once per second, which moves the leadership. HAProxy intercepts
     these calls from its libraries too.
 
     The module calls through a pointer in its global offset table, which the dynamic linker fills in at import. This

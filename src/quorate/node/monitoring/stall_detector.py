@@ -104,7 +104,7 @@ class StallDetector:
         self.dangerous_ms: Final = election_timeout_ms / 2
         self._overdue_sync_ms: Final = 2 * election_timeout_ms
         """Followers would replace a silent leader by then. While snapshots are written or deleted, single fsyncs of a
-        healthy disk took up to 280 ms, and a transfer would only have added to that delay.
+        healthy disk take up to 280 ms, and a transfer would only add to that delay.
         """
         self.hung_ms: Final = max(MIN_HUNG_DISK_MS, 2 * election_timeout_ms)
         self.is_probe_in_flight = False

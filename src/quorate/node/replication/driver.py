@@ -65,7 +65,7 @@ timer, they take only microseconds if the node has nothing else to do.
 """
 MAX_ROUND_GAP_S = 0.1
 """The next round begins after this time even if other work, such as another API's load, makes the iterations long.
-With 20 ms, the cross-shard transfers of a saturated node needed a quarter more entries.
+With 20 ms, the cross-shard transfers of a saturated node need a quarter more entries.
 """
 LATE_TICK_MS = 50
 """A tick that is later than this is deferred until the sockets have been read, because they may hold messages from the

@@ -64,7 +64,7 @@ pipelined to distant peers.
 """
 MAX_ENTRY_COMMANDS = 1024
 """More commands than this are split into several entries of one WAL block, so that applying an entry stalls the event
-loop for only milliseconds. Smaller entries were slower, because a client's responses then need several socket writes.
+loop for only milliseconds. Smaller entries are slower, because a client's responses then need several socket writes.
 """
 LINGER_MIN_COMMANDS = 32
 """While an entry with at least this many commands is in flight, new commands accumulate for the next entry."""

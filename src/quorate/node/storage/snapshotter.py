@@ -33,7 +33,7 @@ SLOW_CHUNK_S = 0.002
 PACED_LOG_FRACTION = 1 / 8
 """While clients write, a routine snapshot is spread out so that the log grows by this fraction of its size meanwhile.
 
-At full speed, its syncs and its CPU time halved the throughput of a sequential writer.
+At full speed, its syncs and its CPU time would halve the throughput of a sequential writer.
 """
 MIN_PACED_BYTES_PER_S = 8 << 20
 MAX_CATCH_UP_BYTES = 16 << 20

@@ -168,11 +168,7 @@ def test_promise_with_a_missing_part_does_not_count() -> None:
 
 
 def test_value_known_to_be_chosen_takes_precedence_over_any_ballot() -> None:
-    """Regression test for a bug that a random walk found.
-
-    The acceptor had forgotten the ballot of the chosen value, so the leader proposed a different value from a later
-    ballot.
-    """
+    """An acceptor can forget the ballot of a chosen value. The leader must not prefer a value from a later ballot."""
     own_ballot = make_ballot(5, 1)
     voters = Configuration.make(1, {1: "", 2: "", 3: ""})
     replica = PROTOCOL.build(

@@ -132,7 +132,7 @@ def test_missing_certificate_or_mismatched_key_is_an_error(certificates: Certifi
 def test_encrypted_key_is_rejected_with_its_path(
     certificates: Certificates, tmp_path: Path, openssl_command: str
 ) -> None:
-    """Regression test: OpenSSL prompted for the passphrase, or reported "Invalid argument" if there was no terminal."""
+    """By default, OpenSSL prompts for the passphrase, or reports "Invalid argument" if there is no terminal."""
     encrypted = tmp_path / "encrypted.key"
     command = [
         "openssl",

@@ -161,11 +161,7 @@ def test_node_recovers_from_repeated_data_loss_during_resync() -> None:
 
 
 def test_stale_incarnation_does_not_replace_a_newer_one() -> None:
-    """Regression test for a bug found by `quorate simulate --service etcd` (seed 163 at the time).
-
-    A node lost its data directory twice before it was readmitted. One member had seen only the first of the two new
-    incarnations.
-    """
+    """A node loses its data directory twice before it is readmitted. One member sees only the first new incarnation."""
     cluster = ClusterUnderLoad(5, 0)
     cluster.pass_time(1.0)
     cluster.wipe_and_restart(2)
@@ -185,10 +181,7 @@ def test_stale_incarnation_does_not_replace_a_newer_one() -> None:
 
 
 def test_wiped_node_rejoins_when_the_leader_is_not_in_its_config() -> None:
-    """Regression test for a bug found by `quorate simulate` (seed 20 at the time).
-
-    The node's join request never reached a member that could admit it.
-    """
+    """The node's join request must reach a member that can admit it."""
     cluster = ClusterUnderLoad()
     cluster.add_voter(3)
     for node in (0, 1):

@@ -1,4 +1,4 @@
-"""Regression tests for race conditions that were found in code review, run on simulated nodes."""
+"""Tests of race conditions in replication, run on simulated nodes."""
 
 from __future__ import annotations
 

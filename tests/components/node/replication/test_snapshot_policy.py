@@ -200,7 +200,7 @@ def test_only_a_routine_snapshot_is_paced_by_the_writes(monkeypatch: pytest.Monk
 
 @pytest.mark.integration
 def test_entries_are_not_rewritten_while_a_snapshot_is_installed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Trying that on every tick starved the installation of a large snapshot under load."""
+    """Trying that on every tick would starve the installation of a large snapshot under load."""
     cluster = ZooKeeperCluster(replication=SMALL_CACHE)
     leader = cluster.start_all()
     write(cluster, 2, 6)

@@ -42,7 +42,7 @@ def test_later_service_is_not_exposed_in_plaintext() -> None:
 
 
 def test_later_service_loads_its_keys_outside_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The first certificate or JWT key imports `cryptography`, which stalled every node for about 100 ms."""
+    """The first certificate or JWT key imports `cryptography`, which would stall every node for about 100 ms."""
     config, threads = zookeeper_only(), []
     security = SecurityContext.from_config(config, MemoryDisk())
     for module, name in ((main, "build_service"), (context, "load_tls_files")):

@@ -1,4 +1,4 @@
-"""Tests for `ExpiryManager`, including each point on which sessions and leases once behaved differently."""
+"""Tests for `ExpiryManager`, which gives ZooKeeper sessions and etcd leases the same behavior."""
 
 from __future__ import annotations
 

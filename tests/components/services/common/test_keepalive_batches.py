@@ -77,7 +77,7 @@ class CountedId(int):
 
 
 def test_confirmation_with_many_rejected_ids_takes_linear_time() -> None:
-    """Regression test: 10,000 pings that a new leader rejected once stalled a node for 0.4 s."""
+    """A new leader can reject 10,000 pings at once. Quadratic work would then stall the node for 0.4 s."""
     batcher = KeepAliveBatcher()
     ids = [7919 * number for number in range(2_000)]
     for id_ in ids:

@@ -144,7 +144,7 @@ def test_address_that_drops_packets_leaves_time_for_the_next(monkeypatch: pytest
     [("/interim", 0, 30), ("/chunks", 0, 3), ("/fields", 0, 3), ("/busy", 200, 2), ("/busy", 5, 0)],
 )
 def test_expensive_exchange_waits_for_the_scheduler(path: str, header_count: int, min_turns: int) -> None:
-    """Regression test: a target that answered 40 probes together blocked the event loop for seconds."""
+    """Otherwise, a target that responds to 40 probes together would block the event loop for seconds."""
     turns = []
 
     async def pace(work: int) -> None:
@@ -156,7 +156,7 @@ def test_expensive_exchange_waits_for_the_scheduler(path: str, header_count: int
 
 @pytest.mark.parametrize("name", ["".join(map(chr, range(0x4E00, 0x4E00 + 200))), "\u4e00." * 200])
 def test_long_host_name_is_refused_before_it_is_encoded(name: str) -> None:
-    """Regression test: encoding a `TLSServerName` of thousands of different characters blocked the event loop."""
+    """Encoding a `TLSServerName` of thousands of different characters would block the event loop."""
     for target in (TcpProbe(f"{name}:1"), HttpProbe("https://127.0.0.1:1/", server_name=name)):
         outcome = asyncio.run(run_probe(target, 10, Resolver(OutboundPolicy), no_pace))
         assert outcome is not None and "a host name has at most" in outcome.output

@@ -52,7 +52,7 @@ POLL_PAUSE_S: Final = 0.025
 """The pause between two polls, which limits how often a frequently written object is read and sent."""
 PAUSE_PER_WATCHER_S: Final = 0.001
 MAX_PAUSE_S: Final = 1.0
-"""An object with many watchers is sent less often. Without a pause, 1,000 of them made its calls six times slower."""
+"""An object with many watchers is sent less often. Without a pause, 1,000 of them make its calls six times slower."""
 HOLD_PER_WATCHER_S: Final = 0.0004
 """Four times the cost of sending. If this adds up to more than the pause, only new watchers get a state meanwhile."""
 READ_TIMEOUT_S: Final = 3.0

@@ -149,7 +149,7 @@ def test_observer_receives_every_leader_and_proclamation(frontends: ClusterHarne
 
 
 def test_waiting_calls_are_charged_for_the_values_that_they_hold() -> None:
-    """Regression test: each small Observe request held two copies of the leader's value, outside any budget."""
+    """An Observe request is small, but holds two copies of the leader's value, which must count toward a budget."""
     memory, value = MemoryBudget(), b"x" * 100_000
     watches = memory.for_use(WATCHES)
     watches.connection_limit_bytes = 4 * len(value)  # This is enough for one call.

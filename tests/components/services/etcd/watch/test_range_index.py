@@ -68,7 +68,7 @@ class CountingKey(bytes):
 
 
 def test_find_checks_bounded_number_of_prefix_lengths() -> None:
-    """Regression test: with 20,000 watches on prefixes of distinct lengths, each event took 0.1 s."""
+    """With 20,000 watches on prefixes of distinct lengths, checking every length would take 0.1 s for each event."""
     index: RangeIndex[int] = RangeIndex()
     # Add the longest prefixes first.
     for length in range(2_000, 0, -1):

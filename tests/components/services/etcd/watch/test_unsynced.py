@@ -104,7 +104,7 @@ class CountingField(bytes):
 
 
 def test_response_is_built_only_when_it_can_be_sent(harness: WatchHarness) -> None:
-    """Regression test: each iteration took 0.15 s to copy a 300 KB event for all 20,000 watches of a stream."""
+    """Copying a 300 KB event for all 20,000 watches of a stream would take 0.15 s in each iteration."""
     client = open_stalled_client(harness, count=200)
     for watch in client.stream.watchers.values():
         watch.id_field = CountingField(watch.id_field)  # type: ignore[misc]

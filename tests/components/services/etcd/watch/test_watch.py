@@ -356,7 +356,7 @@ def test_watch_canceled_by_server_unblocks_progress_response(monkeypatch: pytest
 
 
 def test_local_client_watch_raises_when_memory_quota_is_exceeded(harness: WatchHarness) -> None:
-    """Regression test: a lock waiter mistook the rejection for a compaction and retried in a busy loop."""
+    """A lock waiter that mistakes the rejection for a compaction would retry in a busy loop."""
     harness.memory.connection_limit_bytes = STREAM_OVERHEAD_BYTES
     harness.apply(put(b"a"), put(b"a"), compact(3))
 
@@ -406,7 +406,7 @@ class CountingWatchers(dict[int, Watcher]):
 
 
 def test_progress_request_does_not_iterate_over_watches(harness: WatchHarness) -> None:
-    """Regression test: 2,200 progress requests on a stream with 20,000 watches stalled a node for 1.4 s."""
+    """Otherwise, 2,200 progress requests on a stream with 20,000 watches would stall a node for 1.4 s."""
     harness.apply(*(put(b"a", b"x") for _ in range(20_000)))
     client = harness.open()
     watches = client.stream.watchers = CountingWatchers()

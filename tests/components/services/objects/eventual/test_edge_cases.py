@@ -1,4 +1,4 @@
-"""Regression tests for eventually consistent objects under unusual message orders and steady load."""
+"""Tests of eventually consistent objects under unusual message orders and steady load."""
 
 from __future__ import annotations
 
