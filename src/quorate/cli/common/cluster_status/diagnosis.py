@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable
+from functools import lru_cache
 
 from msgspec.structs import replace
 
@@ -38,6 +39,7 @@ _ONE_SIDED_CODES = frozenset(each.code for each in (NO_LEADER, LEADER_UNREACHABL
 """The conditions whose cause a single node cannot see. The CLI reports what it learns by comparing the nodes."""
 
 
+@lru_cache(maxsize=1)
 def cluster_conditions(view: ClusterView) -> list[Condition]:
     """Return the distinct conditions that need attention, with the critical ones first."""
     if not view.statuses():
@@ -129,6 +131,7 @@ def partition_warnings(view: ClusterView, exclude: Collection[int] = ()) -> list
     return [message for node, message in sorted(partitioned_nodes(view).items()) if node not in exclude]
 
 
+@lru_cache(maxsize=1)  # A command asks several times, and each answer compares every group with every node.
 def partitioned_nodes(view: ClusterView) -> dict[int, str]:
     """Return the messages of `partition_warnings` by node."""
     statuses = {status.node: status for status in view.statuses()}

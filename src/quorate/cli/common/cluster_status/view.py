@@ -39,7 +39,7 @@ class Leadership:
     """The term in the protocol's own terminology, such as `("term", "7")`."""
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)  # Hashed by identity, so that a diagnosis can be cached.
 class ClusterView:
     """The statuses that the CLI collected from all members, with the leaders and quorums that they show."""
 
