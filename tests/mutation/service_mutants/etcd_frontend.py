@@ -145,7 +145,7 @@ MUTANTS: Final = (
             return
 """,
             """watcher = Watcher(
-                stream, watch_id, watch_filter, store.compacted_revision, allows_fragments, wants_progress
+                stream, watch_id, watch_filter, store.compacted_revision, allows_fragments
             )
 """,
         ),
@@ -174,9 +174,8 @@ MUTANTS: Final = (
         "A watch receives every event after its creation: it misses the first revision",
         Change(
             _WATCH_MANAGER,
-            "stream, watch_id, watch_filter, start_revision or self._synced.cursor, allows_fragments, wants_progress",
-            "stream, watch_id, watch_filter, start_revision or self._synced.cursor + 1, allows_fragments, wa"
-            "nts_progress",
+            "stream, watch_id, watch_filter, start_revision or self._synced.cursor, allows_fragments",
+            "stream, watch_id, watch_filter, start_revision or self._synced.cursor + 1, allows_fragments",
         ),
         check="watches",
     ),

@@ -297,14 +297,9 @@ async def _connect_and_run(
             raise cluster.unreachable_error() from None
 
 
-def exit_with_signal(signum: int, *, group: bool = False) -> NoReturn:
-    """Terminate as if the signal had not been caught, so that a calling shell script also stops.
-
-    If `group` is true, the signal is sent to the whole process group.
-    """
+def exit_with_signal(signum: int) -> NoReturn:
+    """Terminate as if the signal had not been caught, so that a calling shell script also stops."""
     signal.signal(signum, signal.SIG_DFL)
-    if group:
-        os.killpg(0, signum)
-    elif IS_POSIX:  # On Windows, the signal's number would become the exit code.
+    if IS_POSIX:  # On Windows, the signal's number would become the exit code.
         os.kill(os.getpid(), signum)
     raise SystemExit(128 + signum)

@@ -57,8 +57,6 @@ class CommitBenchmarkResult:
     """Bytes between nodes per such write of a 100-byte value, including framing but not heartbeats or keep-alives."""
     idle_messages_per_s: float
     """Heartbeats and their responses in a service that has a lease but no requests."""
-    idle_bytes_per_s: float
-    """All traffic between idle nodes, including that of the cluster's own group."""
     write_at_leader: Latencies
     write_at_follower: Latencies
     """Includes forwarding each write to the leader."""
@@ -159,7 +157,6 @@ class _CommitBenchmark:
             messages=messages,
             message_bytes=size_bytes,
             idle_messages_per_s=self._idle_messages_per_s,
-            idle_bytes_per_s=self._idle_bytes_per_s,
             write_at_leader=writes,
             write_at_follower=writes_at_follower,
             read_at_leader=self._measure_latencies(leader_client, [range_request(KEY)] * count),

@@ -57,7 +57,6 @@ class _OutgoingConnection(FramedConnection):
         self.is_replacement = is_replacement
         """Whether this connection replaces an established one."""
         self.handshake_done = asyncio.get_running_loop().create_future()
-        self.peer_incarnation: str | None = None
         self.is_peer_joining = False
         """Whether the peer had no cluster at the handshake. It closes this connection when it becomes a member."""
         self.error_message: str | None = None
@@ -99,7 +98,6 @@ class _OutgoingConnection(FramedConnection):
             self.link.handshake.check_trust(self.transport)  # `reconnect` skips a link that is not connected yet.
         ack = self.link.handshake.verify_reply(self.link.peer, body, self._client_handshake.principal)
         self.link.peer_formats = ack.formats
-        self.peer_incarnation = ack.incarnation
         self.is_peer_joining = not ack.cluster_id
         self.handshake_done.set_result(None)
 
@@ -136,8 +134,6 @@ class PeerLink:
         """The oldest and newest formats that the peer can read, as of its last handshake (see
         `quorate.common.runtime.format_version`).
         """
-        self.peer_incarnation: str | None = None
-        """The incarnation of the peer's data directory, or None while disconnected."""
         self.is_connected = False
         self.is_stopping = False
         """Whether the peer has announced its shutdown since the last connection was established."""
@@ -270,7 +266,6 @@ class PeerLink:
         try:
             self._log_state(None)
             self._connection = connection
-            self.peer_incarnation = connection.peer_incarnation
             self.is_connected, self.is_stopping = True, False
             self._events.on_connected(self.peer)
             await self._run_keepalive(connection)
@@ -345,7 +340,6 @@ class PeerLink:
     def _disconnect(self) -> None:
         connection, self._connection = self._connection, None
         self.is_connected = False
-        self.peer_incarnation = None
         self.queue.clear()
         if connection is not None:
             connection.abort()

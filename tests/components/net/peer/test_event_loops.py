@@ -49,7 +49,7 @@ def test_peers_can_be_added_moved_and_removed(run: Callable[[Work], None]) -> No
         await node1.wait_for("connected", 0)
         node0.transport.set_peer(1, (HOST, ports[1]))
         await node0.wait_for("connected", 1)
-        assert node0.transport.links[1].peer_incarnation == incarnation(1)
+        assert node0.listener.incarnation_of(1) == incarnation(1)
         node0.transport.links[1].enqueue("hello")
         node0.transport.flush()
         await node1.wait_for("received", 0, ["hello"])

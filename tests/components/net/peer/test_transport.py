@@ -185,16 +185,14 @@ def test_link_exposes_peer_identity_while_connected() -> None:
     simulation = Simulation()
     node0 = start(simulation, 0, lambda: PeerEndpoint(0))
     link = node0.transport.links[1]
-    assert (link.peer_incarnation, node0.listener.incarnation_of(1)) == (None, None)
+    assert node0.listener.incarnation_of(1) is None
     start(simulation, 1, lambda: PeerEndpoint(1, release="7.0", formats=(3, 99)))
     wait(simulation, 3)
-    connected_incarnation = link.peer_incarnation
-    assert connected_incarnation == incarnation(1)
     assert link.peer_formats == (3, 99)
     assert node0.listener.incarnation_of(1) == incarnation(1)
     simulation.kill(HOSTS[1])
     wait(simulation, 3)
-    assert (link.peer_incarnation, node0.listener.incarnation_of(1)) == (None, None)
+    assert node0.listener.incarnation_of(1) is None
 
 
 def test_removed_peer_disconnects_once_and_is_not_redialed() -> None:

@@ -305,7 +305,6 @@ class ServerConnection(asyncio.Protocol):
         method = request_info.method
         if method is None or request_info.rejection is not None or self._headers_bytes > self._max_request_bytes:
             if request_info.is_grpc or server.http is None or self._transport is None:
-                server.counters.calls_rejected += 1
                 self._non_call_streams.reject(event, request_info.rejection or HEADERS_LIMIT_RESPONSE)
             else:
                 self._non_call_streams.forward_to_http(event, server.http, self._transport)

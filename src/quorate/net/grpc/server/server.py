@@ -39,8 +39,6 @@ class ServerCounters:
 
     __slots__ = (
         "calls",
-        "calls_rejected",
-        "connections",
         "connections_dropped",
         "connections_failed",
         "connections_rejected",
@@ -51,7 +49,6 @@ class ServerCounters:
     )
 
     def __init__(self) -> None:
-        self.connections = 0
         self.connections_rejected = 0
         """Connections rejected because of the connection limit."""
         self.connections_failed = 0
@@ -59,8 +56,6 @@ class ServerCounters:
         self.connections_dropped = 0
         """Connections dropped for a handshake timeout, prolonged silence or unread responses, or for another client."""
         self.calls = 0
-        self.calls_rejected = 0
-        """Calls rejected for their headers, such as an unknown method or a content type other than gRPC."""
         self.streams_opened: Counter[str] = Counter()
         """Streaming calls by method path. They are also included in `calls`."""
         self.streams_ended: Counter[str] = Counter()
@@ -230,7 +225,6 @@ class GrpcServer:
         if not self.share.admit(connection, connection.principal, self.options.max_connections):
             self._count_rejected()
             return False
-        self.counters.connections += 1
         self._connections[connection] = None
         return True
 

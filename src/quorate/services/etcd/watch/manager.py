@@ -225,9 +225,7 @@ class WatchManager:
         store = self._store
         if self._synced.is_empty():
             self._synced.cursor = store.revision + 1
-        watcher = Watcher(
-            stream, watch_id, watch_filter, start_revision or self._synced.cursor, allows_fragments, wants_progress
-        )
+        watcher = Watcher(stream, watch_id, watch_filter, start_revision or self._synced.cursor, allows_fragments)
         if not self._memory.reserve(stream.peer, watcher.charged_bytes):
             self.reject(stream, EtcdError.TOO_MANY_REQUESTS.message)
             return

@@ -67,7 +67,6 @@ class Watcher:
         "id_field",
         "start_revision",
         "stream",
-        "wants_progress",
         "watch_filter",
         "watch_id",
     )
@@ -79,7 +78,6 @@ class Watcher:
         watch_filter: WatchFilter,
         start_revision: int,
         allows_fragments: bool,
-        wants_progress: bool,
     ) -> None:
         self.stream: Final = stream
         self.watch_id: Final = watch_id
@@ -89,7 +87,6 @@ class Watcher:
         self.start_revision: Final = start_revision
         """Events of earlier revisions are not sent."""
         self.allows_fragments: Final = allows_fragments
-        self.wants_progress: Final = wants_progress
         self.has_recent_event = False
         """Whether an event was sent since a progress notification was last due."""
         self.group: WatcherGroup | None = None

@@ -74,7 +74,6 @@ class Run:
     function: str
     info: ActivityInfo
     child: Child
-    started_s: float
     ended_s: float = inf
     ending: str = ""
     """One of "returned", "failed" and "failed permanently", or empty if the function has not got that far."""
@@ -92,8 +91,7 @@ def _define(name: str, attempts: int, **options: Any) -> Callable[..., Any]:
         assert isinstance(child, Child)
         if child.ended_s < inf:
             return 0  # The tasks of a simulated process outlive it.
-        now_s = child.worker.machine.true_s
-        child.runs.append(run := Run(name, current_activity(), child, now_s()))
+        child.runs.append(run := Run(name, current_activity(), child))
         child.report(run)
         try:
             await asyncio.sleep(2 * TIMEOUT_S if action == "hang" else duration_s)
@@ -115,7 +113,7 @@ def _define(name: str, attempts: int, **options: Any) -> Callable[..., Any]:
             await asyncio.sleep(child.random.choice((0, 2 * TIMEOUT_S)))  # Like a thread, which cannot be stopped.
             raise
         finally:
-            run.ended_s = now_s()
+            run.ended_s = child.worker.machine.true_s()
 
     return activity(name=name, attempts=attempts, backoff=Backoff(0.05, 0.4), timeout=TIMEOUT_S, **options)(function)
 

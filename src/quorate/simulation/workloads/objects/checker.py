@@ -60,7 +60,6 @@ class ObjectsHistory:
         self.journals = JournalHistory()
         self.chores = ChoreHistory()
         self.workflows = WorkflowHistory()
-        self.finished_clients = 0
         self.served_release: Callable[[], tuple[str, ...]] = tuple
         """Returns the newest release, as soon as one node serves it."""
         self.migrated_cell: Callable[[], type[CellBase]] = lambda: Cell
