@@ -31,7 +31,7 @@ from quorate.lab.textbook.two_phase_commit.effects import (
 )
 from quorate.lab.textbook.two_phase_commit.messages import Address, AnyMessage, Message, Outcome
 from quorate.lab.textbook.two_phase_commit.participant import Participant, ParticipantConfig
-from quorate.lab.textbook.two_phase_commit.records import AnyRecord, decode_record, encode_record
+from quorate.lab.textbook.two_phase_commit.records import AnyRecord
 from quorate.lab.textbook.two_phase_commit.states import CoordinatorState, ParticipantState
 from quorate.lab.textbook.two_phase_commit.table import IntegerTable
 from quorate.simulation.runtime.violation import Violation
@@ -43,6 +43,7 @@ State: TypeAlias = CoordinatorState | ParticipantState
 Machine: TypeAlias = Coordinator | Participant
 
 
+RECORD_DECODER: Final = msgspec.msgpack.Decoder[AnyRecord](AnyRecord)
 MESSAGE_DECODER: Final = msgspec.msgpack.Decoder[AnyMessage](AnyMessage)
 
 
@@ -82,12 +83,12 @@ class Host:
             CoordinatorState() if self.address == COORDINATOR else ParticipantState(IntegerTable(self.initial_values))
         )
         for data in self.log:
-            assert state.apply(decode_record(data)), "the log contains a record that the state rejects"
+            assert state.apply(RECORD_DECODER.decode(data)), "the log contains a record that the state rejects"
         return state
 
     def write(self, data: bytes) -> bool:
         """Append a record to the log. Return `False` if the state rejects it."""
-        if not self.state.apply(decode_record(data)):
+        if not self.state.apply(RECORD_DECODER.decode(data)):
             assert self.is_group, "only a group can reject a record, because a process has one instance at a time"
             return False
         self.log.append(data)
@@ -246,7 +247,7 @@ class Environment:
     # --- internals -------------------------------------------------------------------------
 
     def _write(self, host: Host, record: AnyRecord) -> bool:
-        if not host.write(encode_record(record)):
+        if not host.write(msgspec.msgpack.encode(record)):
             return False
         for observer in self.record_observers:
             observer(host.address, record)

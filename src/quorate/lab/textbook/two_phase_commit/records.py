@@ -7,7 +7,7 @@ in both cases. Each record names the *incarnation* that wrote it, and records fr
 
 from __future__ import annotations
 
-from typing import Final, TypeAlias
+from typing import TypeAlias
 
 import msgspec
 
@@ -66,23 +66,3 @@ class Resolved(Record, frozen=True, array_like=True, tag="Resolved"):
 
 
 AnyRecord: TypeAlias = IncarnationStarted | Committed | Forgotten | Prepared | Resolved
-
-
-_DECODER: Final = msgspec.msgpack.Decoder[AnyRecord](AnyRecord)
-
-
-class InvalidRecordError(ValueError):
-    """Recovered bytes are not a valid two-phase commit log record, so recovery must not continue."""
-
-
-def encode_record(record: AnyRecord) -> bytes:
-    return msgspec.msgpack.encode(record)
-
-
-def decode_record(data: bytes) -> AnyRecord:
-    """Decode a log record. Raise `InvalidRecordError` if it is malformed."""
-    try:
-        record: AnyRecord = _DECODER.decode(data)
-    except msgspec.DecodeError as error:
-        raise InvalidRecordError(f"invalid transaction record: {error}") from error
-    return record

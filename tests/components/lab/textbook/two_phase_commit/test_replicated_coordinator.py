@@ -18,11 +18,17 @@ from quorate.consensus.registry import PROTOCOLS
 from quorate.lab.textbook.two_phase_commit.coordinator import Coordinator, CoordinatorConfig
 from quorate.lab.textbook.two_phase_commit.effects import Begin, Effects, Event, Persisted, Receive, Send, Tick
 from quorate.lab.textbook.two_phase_commit.messages import Address
-from quorate.lab.textbook.two_phase_commit.records import decode_record, encode_record
 from quorate.lab.textbook.two_phase_commit.states import CoordinatorState
 from quorate.lab.textbook.two_phase_commit.table import Add, encode_operation
 from tests.support.consensus.sim_cluster import SimCluster
-from tests.support.two_phase_commit.environment import CLIENT, COORDINATOR, MESSAGE_DECODER, Environment, Packet
+from tests.support.two_phase_commit.environment import (
+    CLIENT,
+    COORDINATOR,
+    MESSAGE_DECODER,
+    RECORD_DECODER,
+    Environment,
+    Packet,
+)
 
 TABLES: dict[Address, dict[str, int]] = {"stock": {"apples": 10}, "payment": {"ann": 100}}
 
@@ -80,7 +86,7 @@ class CoordinatorGroup:
             if not entry.payload or entry.payload.startswith(b"\xc1"):
                 continue
             command = msgspec.msgpack.decode(entry.payload, type=Command)
-            accepted = all(member.state.apply(decode_record(record)) for record in command.records)
+            accepted = all(member.state.apply(RECORD_DECODER.decode(record)) for record in command.records)
             coordinator = member.coordinator
             if coordinator is None or (command.node, command.incarnation) != (node, coordinator.incarnation):
                 continue
@@ -112,7 +118,7 @@ class CoordinatorGroup:
         self._send(effects.messages)
         if effects.ticket:
             member.waiting[effects.ticket] = effects
-            records = tuple(encode_record(record) for record in effects.records)
+            records = tuple(msgspec.msgpack.encode(record) for record in effects.records)
             command = Command(node, member.coordinator.incarnation, effects.ticket, records)
             assert self.cluster.step(node, Propose(msgspec.msgpack.encode(command))).rejected is None
 

@@ -18,12 +18,6 @@ from quorate.lab.textbook.two_phase_commit.messages import (
     TransactionId,
     Vote,
 )
-from quorate.lab.textbook.two_phase_commit.records import (
-    IncarnationStarted,
-    InvalidRecordError,
-    decode_record,
-    encode_record,
-)
 from quorate.lab.textbook.two_phase_commit.states import CoordinatorState, ParticipantState
 from quorate.lab.textbook.two_phase_commit.table import Add, Create, Delete, Read, encode_operation
 from tests.support.two_phase_commit.environment import CLIENT, COORDINATOR, MESSAGE_DECODER, Environment
@@ -536,11 +530,3 @@ def test_bogus_messages_are_ignored() -> None:
     assert [env.participant(name).locks for name in PARTICIPANTS] == before
     env.settle(lost_to=["stranger"])
     assert outcomes(env) == [True] and tables(env) == AFTER
-
-
-@pytest.mark.parametrize(
-    "data", [b"", b"\xc1", encode_record(IncarnationStarted(1, 2))[:-1], b"\x91\xa9Committed", b"\xff" * 20]
-)
-def test_invalid_record_bytes_are_rejected(data: bytes) -> None:
-    with pytest.raises(InvalidRecordError, match="invalid transaction record"):
-        decode_record(data)
