@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final, cast
 
 from quorate.client.zookeeper.errors import ConnectionLoss
@@ -31,27 +32,19 @@ MAX_FRAME_BYTES: Final = 64 << 20
 _READ_OPS: Final = frozenset({Op.EXISTS, Op.GET_DATA, Op.GET_CHILDREN, Op.GET_CHILDREN2, Op.GET_ACL, Op.SYNC})
 
 
+@dataclass(slots=True, eq=False, repr=False)  # The record may be a password.
 class PendingRequest:
     """A ZooKeeper request with the callbacks for its reply and for a lost connection.
 
     `on_reply(error_code, zxid, record)` runs before any later frame is processed.
     """
 
-    __slots__ = ("on_loss", "on_reply", "op", "record", "sent_s", "xid")
-
-    def __init__(
-        self,
-        op: int,
-        record: bytes,
-        on_reply: Callable[[int, int, bytes], None],
-        on_loss: Callable[[Exception], None],
-    ) -> None:
-        self.op = op
-        self.record = record
-        self.on_reply = on_reply
-        self.on_loss = on_loss
-        self.xid = 0
-        self.sent_s = 0.0
+    op: int
+    record: bytes
+    on_reply: Callable[[int, int, bytes], None]
+    on_loss: Callable[[Exception], None]
+    xid: int = 0
+    sent_s: float = 0.0
 
 
 class ZooKeeperConnection(asyncio.Protocol):

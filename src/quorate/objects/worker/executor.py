@@ -168,22 +168,20 @@ class _FailureNotUndone(Exception):
     """Discards a run of user code that has continued after a failed method. Callers never see this exception."""
 
 
+@dataclass(slots=True, eq=False)
 class _CachedObject:
     """A replicated object that a worker keeps decoded between calls, together with its encoded state."""
 
-    __slots__ = ("cache_tag", "classes", "formats", "has_lost_unset", "instance", "may_be_shared", "state")
-
-    def __init__(self, instance: Object, state: bytes, formats: StateFormats, may_be_shared: bool) -> None:
-        self.instance = instance
-        self.state = state
-        self.formats = formats
-        self.cache_tag = 0
-        self.may_be_shared = may_be_shared
-        """Whether user code may have kept a part of the instance since the last `settle`."""
-        self.classes: frozenset[type] | None = None
-        """The classes in `state`, if it is large and has not changed since the last `settle`."""
-        self.has_lost_unset = False
-        """Whether a model in the instance has unset fields, of which a worker that decodes `state` would not know."""
+    instance: Object
+    state: bytes
+    formats: StateFormats
+    may_be_shared: bool
+    """Whether user code may have kept a part of the instance since the last `settle`."""
+    cache_tag: int = 0
+    classes: frozenset[type] | None = None
+    """The classes in `state`, if it is large and has not changed since the last `settle`."""
+    has_lost_unset: bool = False
+    """Whether a model in the instance has unset fields, of which a worker that decodes `state` would not know."""
 
     def encode(self, object_type: ObjectType[Any]) -> bytes:
         """Return the state of the instance after a call."""

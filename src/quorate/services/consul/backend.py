@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Hashable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from itertools import takewhile
 from types import MappingProxyType
@@ -113,30 +114,24 @@ def _is_lock_command(command: Command) -> bool:
     return isinstance(command, (CreateSession, AcquireLock))
 
 
+@dataclass(slots=True, eq=False)
 class PendingWrite:
     """The waiter of a command."""
 
-    __slots__ = ("adds_data", "callback", "deadline_ms", "flow", "may_use_headroom")
-
-    def __init__(
-        self, callback: Callable[[Any], None], flow: Hashable, deadline_ms: int, adds_data: bool, may_use_headroom: bool
-    ) -> None:
-        self.adds_data = adds_data
-        self.may_use_headroom = may_use_headroom
-        self.callback = callback
-        self.flow = flow
-        self.deadline_ms = deadline_ms
+    callback: Callable[[Any], None]
+    flow: Hashable
+    deadline_ms: int
+    adds_data: bool
+    may_use_headroom: bool
 
 
+@dataclass(slots=True, eq=False)
 class _ReadBatch:
     """The reads that share a read index."""
 
-    __slots__ = ("callbacks", "deadline_ms", "needs_retry")
-
-    def __init__(self, callbacks: list[Callable[[bool], None]], deadline_ms: int) -> None:
-        self.callbacks = callbacks
-        self.deadline_ms = deadline_ms
-        self.needs_retry = False
+    callbacks: list[Callable[[bool], None]]
+    deadline_ms: int
+    needs_retry: bool = False
 
 
 class Backend:
