@@ -532,25 +532,7 @@ class GroupInvariants:
         committed = self.committed
         for entry in entries:
             index = entry.index
-            if index != view.delivered_index + 1:
-                raise Violation(
-                    "state machine safety",
-                    Text(
-                        "node {node} delivered index {index} directly after {delivered}",
-                        node=view.node,
-                        index=index,
-                        delivered=view.delivered_index,
-                    ),
-                )
-            if not view.durable.contains(entry):
-                raise Violation(
-                    "durable before applied",
-                    Text(
-                        "node {node} delivered {entry} before it was durable on that node",
-                        node=view.node,
-                        entry=describe_entry(entry),
-                    ),
-                )
+            check_delivery(view, entry, is_durable=view.durable.contains(entry))
             if index > len(committed):
                 self._commit(view, entry)
             elif committed[index - 1] != entry:
@@ -726,6 +708,29 @@ class GroupInvariants:
             entry is not None and view.quorum.is_quorum(self.durable_holders(entry, view.voter_incarnations))
             for entry in entries
             for view in self.views.values()
+        )
+
+
+def check_delivery(view: NodeView, entry: Entry, *, is_durable: bool) -> None:
+    """Check that a node delivers its entries in order, and each only once it is durable on that node."""
+    if entry.index != view.delivered_index + 1:
+        raise Violation(
+            "state machine safety",
+            Text(
+                "node {node} delivered index {index} directly after {delivered}",
+                node=view.node,
+                index=entry.index,
+                delivered=view.delivered_index,
+            ),
+        )
+    if not is_durable:
+        raise Violation(
+            "durable before applied",
+            Text(
+                "node {node} delivered {entry} before it was durable on that node",
+                node=view.node,
+                entry=describe_entry(entry),
+            ),
         )
 
 

@@ -18,7 +18,7 @@ from quorate.consensus.api.records import CompactedThrough, Entry, Record, Recov
 from quorate.consensus.api.replica import InstallSnapshot, NodeId
 from quorate.consensus.common.state import QuorumFactory
 from quorate.player.text import Text
-from quorate.simulation.invariants.common import GroupInvariants, NodeView, describe_entry
+from quorate.simulation.invariants.common import GroupInvariants, NodeView, check_delivery, describe_entry
 from quorate.simulation.runtime.violation import Violation
 
 
@@ -118,26 +118,8 @@ class PaxosGroupInvariants(GroupInvariants):
     def _deliver(self, view: NodeView, entries: Sequence[Entry]) -> None:
         for entry in entries:
             index = entry.index
-            if index != view.delivered_index + 1:
-                raise Violation(
-                    "state machine safety",
-                    Text(
-                        "node {node} delivered index {index} directly after {delivered}",
-                        node=view.node,
-                        index=index,
-                        delivered=view.delivered_index,
-                    ),
-                )
-            durable_entry = view.durable.entries.get(index)
-            if durable_entry is None:
-                raise Violation(
-                    "durable before applied",
-                    Text(
-                        "node {node} delivered {entry} before it was durable on that node",
-                        node=view.node,
-                        entry=describe_entry(entry),
-                    ),
-                )
+            check_delivery(view, entry, is_durable=index in view.durable.entries)
+            durable_entry = view.durable.entries[index]
             if index > len(self.committed):
                 self._commit(view, durable_entry)
             elif durable_entry != self.committed[index - 1]:
