@@ -132,6 +132,7 @@ class Server:
         self._settings = _read_settings(convert_settings(settings or {}))
         self._code = _collect_code(objects, timeouts) if objects else None
         self._objects_address = Address(HOST, 0)
+        # This is an option, because detecting a debugger would mean sampling the stacks of all threads.
         self._debugging_clock = None if timeouts else DebuggingClock()
         self._clock = clock = ServerClock(None if start_time is None else _start_ms(start_time), self._debugging_clock)
         self._client_options: dict[str, Any] = {} if timeouts else {"timeout": DISABLED_TIMEOUT_S}

@@ -10,7 +10,8 @@ intervals whose times have never run, and each client runs those that its own cl
 missed times leaves them in the list. Correct clocks are already past them, unless that run's clock was ahead.
 
 **Expressions.** A time counts as missed only if it passed after its expression came into use. Each run forgets the
-other expressions, so a rollback is a change like any other.
+other expressions, so a rollback is a change like any other. The newest expression does not override the others, because
+it would then outlive a cancelled rollout.
 """
 
 from __future__ import annotations

@@ -54,6 +54,9 @@ def disable_protobuf_trim() -> None:
     """Apply the setting `disable_protobuf_trim`, and log whether that succeeded.
 
     A failure does not stop the node, which is only slower without the patch.
+
+    protobuf has no setting for its calls of `malloc_trim`. A high `MALLOC_TRIM_THRESHOLD_` does not shorten them, and
+    fewer messages would only make them rarer. jemalloc avoids them, but is a system library that must be preloaded.
     """
     try:
         problem = "" if _redirect_malloc_trim() else "this version of protobuf has no pointer to malloc_trim"

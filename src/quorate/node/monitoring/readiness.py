@@ -6,6 +6,11 @@ must know whether it *can serve now*, but gains nothing from avoiding a node if 
 Apart from that table, a node is unready if it `is_isolated`, has failed, is excluded, forming, joining or resyncing,
 has a hung disk, runs no service, is still starting one, or lacks accepted object code (see `conditions`).
 The probes of the etcd, ZooKeeper and Consul APIs use the same table, but without `ELECTION_GRACE_MS`.
+
+A replica that is moving to a working node is exempt, because a rebalance would otherwise empty the load balancer. A
+lost shard is exempt without a waiting period, during which its loss could make every node unready. Only replicas report
+a shard's leader, so a shard is not lost while a quorum of them runs but has not reported. Otherwise a restarted node
+would be ready as soon as it reached the cluster group's voters.
 """
 
 from __future__ import annotations

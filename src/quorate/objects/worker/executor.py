@@ -12,6 +12,9 @@ A request that has caught the exception of a method may have to run again, as `m
 
 Reference counts reveal whether a method kept a reference to its object, or to a part of its state. On an untested
 interpreter, the executor assumes that every method did, and gives each call a fresh instance.
+
+Python cannot report changes to a plain list or record, so the executor encodes the whole state after each call that may
+have written. A fingerprint would not be cheaper, because it would still visit every value.
 """
 
 from __future__ import annotations

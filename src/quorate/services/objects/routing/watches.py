@@ -9,6 +9,9 @@ Idle watches thus cost one poll per shard, and replicas keep no state about them
 node reads all watched objects of the shard again: after a snapshot installation, a slot move, a recovery, or several
 unanswered polls. A replica responds only after a read index, so a node that is cut off cannot mistake that for an
 idle shard. If it also knows no leader, it ends the watches with an error, so that their clients try another node.
+
+A poll for each object would make idle watches expensive, and subscriptions on the replicas would have to survive
+failovers and move with their slots.
 """
 
 from __future__ import annotations
