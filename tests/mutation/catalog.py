@@ -34,6 +34,7 @@ from tests.mutation.node_mutants import (
     rejoin,
     replication,
     storage,
+    usage,
 )
 from tests.mutation.service_mutants import (
     activities,
@@ -61,6 +62,7 @@ ALL: Final[tuple[Mutant, ...]] = (
     *raft_log.MUTANTS,
     *linearizable_reads.MUTANTS,
     *storage.MUTANTS,
+    *usage.MUTANTS,
     *health.MUTANTS,
     *replication.MUTANTS,
     *membership.MUTANTS,

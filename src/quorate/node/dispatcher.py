@@ -16,6 +16,7 @@ from quorate.node.backup.participant import BackupParticipant
 from quorate.node.leaders.placement import LeaderPlacement
 from quorate.node.leaders.transfer import LeaderTransfer
 from quorate.node.membership.peer_admission import PeerAdmission
+from quorate.node.membership.peer_reports import PeerReports
 from quorate.node.membership.peer_status import PeerTracker
 from quorate.node.replication.connectivity import Connectivity
 from quorate.node.replication.driver import Driver
@@ -72,6 +73,7 @@ class MessageDispatcher:
         runtime: NodeRuntime,
         members: ClusterStore,
         peer_status: PeerTracker,
+        peer_reports: PeerReports,
         snapshot_transfers: SnapshotTransfers,
         leader_transfer: LeaderTransfer,
         leader_placement: LeaderPlacement,
@@ -93,6 +95,7 @@ class MessageDispatcher:
         self._members = members
         self._log_throttle = RejectionLogThrottle()
         self._peer_status = peer_status
+        self._peer_reports = peer_reports
         self._snapshot_transfers = snapshot_transfers
         self._leader_transfer = leader_transfer
         self._leader_placement = leader_placement
@@ -171,7 +174,7 @@ class MessageDispatcher:
         elif isinstance(message, Stopping):
             self._peer_status.on_peer_stopping(peer)
         elif isinstance(message, AppliedIndexes):
-            self._peer_status.on_applied_indexes(peer, incarnation, message)
+            self._peer_reports.on_report(peer, incarnation, message)
         elif isinstance(message, StatusRequest | StatusResponse):
             self._status_stream.on_message(peer, message)
         elif isinstance(message, ServiceQuery | ServiceReport):

@@ -48,7 +48,7 @@ class FormatRecorder:
             _log.info(_FORMAT_UPGRADED_MESSAGE, version)
 
     def request(self, version: int) -> None:
-        """Like `record`, but in the background. `PeerTracker.tick` calls this periodically, which retries a failure.
+        """Like `record`, but in the background. `PeerReports.tick` calls this periodically, which retries a failure.
 
         All nodes change their format at about the same moment, so on slow disks a blocking write would cost the leader
         its quorum.

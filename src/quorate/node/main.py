@@ -33,13 +33,12 @@ from quorate.node.node import Node
 from quorate.node.rejoin import CORRUPTION_ERRORS, can_resync, start_node
 from quorate.node.security.authorizer import Authorizer
 from quorate.node.security.context import SecurityContext
-from quorate.node.sharding.operations import SHARDED_SERVICE
 from quorate.services.api import Service
 from quorate.services.common.schema_registry import CodeRefusedError
 from quorate.services.config import ServiceContext
 from quorate.services.frontends import NoFrontend
 from quorate.services.registry import SERVICES
-from quorate.services.sharded import ShardedService
+from quorate.services.sharded import SHARDED_SERVICE, ShardedService
 from quorate.storage.datadir.metadata import IdentityMismatchError
 from quorate.storage.disk.api import Disk
 from quorate.storage.disk.posix import DataDirInUseError, PosixDisk

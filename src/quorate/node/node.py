@@ -161,6 +161,8 @@ class Node:
         self.snapshotter = replication.snapshotter
         self.snapshot_transfers = replication.snapshot_transfers
         self.peer_status = replication.peer_status
+        self.peer_reports = replication.peer_reports
+        self._peer_links = replication.peer_links
         self.leader_transfer = replication.leader_transfer
         self._driver = replication.driver
         self._quiescence = replication.quiescence
@@ -309,7 +311,7 @@ class Node:
         else:
             _log.info("%s: %s", self._admission.state.value, self._admission.waiting_for())
         self._links.start()
-        self.peer_status.update_links()
+        self._peer_links.update_links()
         if self.handshake.tls is not None:
             self.handshake.tls.credentials.change_callbacks[self._links.reconnect_all] = None
         if self._environment.monitor_loop_lag:
@@ -343,7 +345,7 @@ class Node:
         if self._groups:
             return
         await self._start_groups()
-        self.peer_status.force_reconnect()
+        self._peer_links.force_reconnect()
         await self._group_manager.open_frontends()
         served = [
             f"{hosted.service.name} on {format_addresses(hosted.addresses)}" for hosted in self._group_manager.served()
@@ -417,8 +419,8 @@ class Node:
                 self._provide_local_token()  # The disk may have been full at startup.
                 if not self.failed.done():
                     self._admission.review_exclusion()
-                self.peer_status.update_links()
-                self.peer_status.send_bootstrap_peers()
+                self._peer_links.update_links()
+                self._peer_links.send_bootstrap_peers()
             if self._reconciler is None:
                 self._admission.tick(now_ms)
             else:
@@ -429,6 +431,7 @@ class Node:
                 shards.tick(now_ms)
                 self._recovery.tick(now_ms)
                 self.peer_status.tick(now_ms)
+                self.peer_reports.tick(now_ms)
                 self._monitor.record_sample(now_ms, groups, self.routers())
             self.disk_space.tick(now_ms)
             self.snapshotter.tick(now_ms, groups)
@@ -450,7 +453,7 @@ class Node:
     def _check_stalls(self, now_ms: int, ticked_groups: list[ReplicatedGroup]) -> None:
         self._monitor.tick(now_ms, [group for group in ticked_groups if group.is_ready_leader()])
         if self._monitor.stall_detector.is_disk_hung():
-            self.peer_status.disconnect_all()
+            self._peer_links.disconnect_all()
         elif self._monitor.stall_detector.is_probe_due():
             self._runtime.spawn(self._monitor.probe_disk(self._environment.disk), "disk-probe")
 
@@ -478,7 +481,7 @@ class Node:
         """Persist the new membership and update the components that depend on it."""
         self._update_credentials()
         self._admission.on_membership_change()
-        self.peer_status.fence(self.members.sharding.lost_incarnations)
+        self._peer_links.fence(self.members.sharding.lost_incarnations)
         self._quiescence.wake_all()
         if self._save_members_task is None or self._save_members_task.done():
             self._save_members_task = self._runtime.spawn(self._admission.save_members(), "save-members")
@@ -489,7 +492,7 @@ class Node:
         protocol_names = sorted({group.protocol.name for group in self._groups.values()})
         self.disk_space.set_voters(voters, commit_quorums(protocol_names, voters))
         self._group_manager.on_directory_changed()
-        self.peer_status.update_links()
+        self._peer_links.update_links()
 
     def _forget_recovered_members(self) -> None:
         """Rely on the store alone once the log has been applied, because a leader may have replaced its last change."""
@@ -544,7 +547,7 @@ class Node:
     def on_accepted(self, peer: int) -> None:
         """Update the outgoing links after an incoming peer connection has been admitted."""
         self._quiescence.wake_groups_on(peer)
-        self.peer_status.update_links()
+        self._peer_links.update_links()
 
     def on_disconnected(self, peer: int, direction: Direction) -> None:
         self._on_connection_closed(peer, direction, is_renewal=False)

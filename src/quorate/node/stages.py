@@ -57,6 +57,8 @@ from quorate.node.host.memory_limit import client_memory_bytes
 from quorate.node.leaders.placement import LeaderPlacement
 from quorate.node.leaders.transfer import LeaderTransfer
 from quorate.node.membership.peer_admission import PeerAdmission
+from quorate.node.membership.peer_links import PeerLinks
+from quorate.node.membership.peer_reports import PeerReports
 from quorate.node.membership.peer_status import PeerTracker, find_unrelated_peers
 from quorate.node.monitor import NodeMonitor
 from quorate.node.monitoring.diagnostics import DiagnosticsReporter
@@ -283,16 +285,23 @@ class ReplicationStage:
         peer_status = self.peer_status = PeerTracker(
             driver=driver,
             outbox=peers.outbox,
-            formats=formats,
             space=disk_space,
             admission=peers.admission,
             store=base.members,
             links=peers.links,
-            listener=peers.listener,
             groups=base.groups,
             awake_groups=quiescence.awake,
-            quotas=base.quotas,
             on_stopping=base.monitor.event_log.on_peer_stopping,
+        )
+        self.peer_links = PeerLinks(driver, peers.admission, peers.links, peers.listener)
+        self.peer_reports = PeerReports(
+            driver=driver,
+            admission=peers.admission,
+            links=peers.links,
+            groups=base.groups,
+            peer_status=peer_status,
+            formats=formats,
+            quotas=base.quotas,
         )
         self.leader_transfer = LeaderTransfer(
             driver=driver,
@@ -470,6 +479,7 @@ class AdminStage:
         self.shard_operations = ShardOperations(
             frontend=cluster_frontend,
             health=placement.health,
+            plan=placement.plan,
             collect_reports=service_operations.collect_replica_reports,
         )
         """The operations that reshard the cluster and move replicas."""
@@ -548,6 +558,7 @@ class AdminStage:
             runtime=runtime,
             members=base.members,
             peer_status=replication.peer_status,
+            peer_reports=replication.peer_reports,
             snapshot_transfers=replication.snapshot_transfers,
             leader_transfer=replication.leader_transfer,
             leader_placement=leader_placement,

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias
 
 from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.replica import NodeId
@@ -18,6 +18,8 @@ from quorate.services.api import Frontend, FrontendConfig, Group, RejectReason, 
 from quorate.services.common.browse import DataBrowser
 from quorate.services.common.schema_registry import SchemaChange, SchemaRegistry
 from quorate.services.common.shard_map import ShardId, ShardMap, SlotMove, SlotSpans
+
+SHARDED_SERVICE: Final = "objects"
 
 
 class ShardStore(Store, Protocol):

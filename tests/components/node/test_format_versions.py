@@ -10,7 +10,7 @@ import pytest
 from quorate.common.runtime.format_version import NEWEST, OLDEST, UnknownFormatError
 from quorate.net.peer.handshake import LocalIdentity
 from quorate.node.membership.peer_admission import PeerAdmission
-from quorate.node.membership.peer_status import PeerTracker
+from quorate.node.membership.peer_reports import PeerReports
 from quorate.node.replication.messages import Batch, Forward
 from quorate.services.membership.commands import Add
 from quorate.services.objects.store.commands import Commit
@@ -194,7 +194,7 @@ def test_command_is_applied_with_the_format_of_its_proposer(monkeypatch: pytest.
     follower = 1 if leader == 0 else 0
     [follower_group] = [group for group in cluster.nodes[follower].groups() if group.service_name == "cluster"]
     # The follower has recorded the switch, and the leader has not learned of it.
-    monkeypatch.setattr(PeerTracker, "on_applied_indexes", lambda *_: None)
+    monkeypatch.setattr(PeerReports, "on_report", lambda *_: None)
     follower_group._formats.record(NEWEST + 1)
 
     async def submit() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from quorate.services.common.quota import NodeUsage, Usage
 from tests.support.consul_cluster import ConsulCluster
 
 
@@ -21,3 +22,9 @@ def test_every_node_enforces_the_smallest_quota_even_while_its_node_is_down() ->
     assert cluster.put("/v1/kv/small", node=leader).status == 507
     cluster.nodes.start(small)  # It returns with the default quota.
     cluster.wait_until(lambda: cluster.put("/v1/kv/small", node=leader).status == 200)
+
+
+def test_size_of_a_shard_is_the_largest_that_a_live_node_reports() -> None:
+    sizes = {1: {0: 10}, 2: {0: 30}, 3: {0: 90, 1: 5}}
+    usage = Usage({node: NodeUsage(100, shard_bytes=shard_bytes) for node, shard_bytes in sizes.items()})
+    assert usage.shard_bytes(live=[1, 2]) == {0: 30, 1: 5}

@@ -3,7 +3,7 @@
 The first test generates the next release from the current source. `CHANGES` contains everything that is needed to
 change the behavior of `apply` and the snapshot format without letting nodes of different releases diverge.
 
-The last test starts from the wheel at the path in QUORATE_EARLIER_WHEEL, or else builds one of `EARLIER_COMMIT`.
+The last tests start from the wheel at the path in QUORATE_EARLIER_WHEEL, or else build one of `EARLIER_COMMIT`.
 """
 
 from __future__ import annotations
@@ -33,10 +33,11 @@ from tests.formats.frozen.archive import BACKUP, BATCHES, CLUSTER_NAME, archive_
 from tests.formats.frozen.contents import admin_token  # noqa: F401
 from tests.formats.frozen.load import Load
 from tests.support.conformance.driver import Refused
+from tests.support.e2e import documents
 from tests.support.e2e.cluster import READY_TIMEOUT_S, SMALL_STORAGE, Cluster, Node, eventually, fail, running, succeed
 from tests.support.e2e.cluster import quorate as run_quorate
 from tests.support.e2e.rolling_restart import Writer
-from tests.support.e2e.shards import wait_until_healthy
+from tests.support.e2e.shards import CHANGE_TIMEOUT_S, change, shard_list, wait_until_healthy
 from tests.support.earlier_client import EARLIER_COMMIT
 from tests.support.fixtures.process_cluster import MakeCluster
 from tests.support.installation.resolver import uv, uv_pip
@@ -271,3 +272,43 @@ def test_upgrade_from_an_earlier_wheel_loses_no_acknowledged_write(
         assert not [word for word in ("Traceback", "corrupt", "quarantine") if word in node.log_text()]
     if earlier_format < NEWEST:
         check_rollback_is_refused(cluster, third, earlier_release)
+
+
+def test_upgrade_from_an_earlier_wheel_works_during_a_reshard(make_cluster: MakeCluster, earlier_release: Path) -> None:
+    """Each node holds three of four shards. Their merge waits for room, and ends before the last node is upgraded."""
+    quota_bytes, text_bytes, keys = 4 << 20, 10_000, [*map(str, range(480))]
+    settings = {"objects": {"code": documents.__file__}, "limits": {"quota_bytes": quota_bytes}}
+    cluster = make_cluster(4, settings, services=["objects"])
+    for node in cluster.nodes:
+        node.source = earlier_release
+    change(cluster.start(), "shard", "reshard", "--shards", "4")
+
+    def delete(count: int) -> None:
+        for _ in range(count):
+            objects.delete(documents.Document, keys.pop())
+
+    def upgrade(node: Node) -> None:
+        assert node.stop(signal.SIGTERM) == 0
+        node.source = None
+        cluster.start_node(node)
+        wait_until_healthy(cluster)
+
+    def waits_for_room() -> bool:
+        return any(shard["move_obstacle"] == "quota" for shard in shard_list(cluster)["shards"])
+
+    urls = [f"http://{node.config.listen['objects']}" for node in cluster.nodes]
+    with quorate.Objects(urls, timeout=CHANGE_TIMEOUT_S) as objects:
+        for first in range(0, len(keys), 20):
+            objects.run(documents.fill, first, 20, text_bytes)
+        change(cluster, "shard", "reshard", "--shards", "1", "--no-wait")
+        for node, deletions in zip(cluster.nodes, (10, 10, 100), strict=False):
+            eventually(waits_for_room, "the reshard waits for room")
+            assert node.require_status().raw["quotas"]["objects"]["used_bytes"] < quota_bytes * 9 // 8
+            upgrade(node)
+            delete(deletions)
+        change(cluster, "shard", "reshard", "--shards", "1")
+        upgrade(cluster.nodes[3])
+        assert len(shard_list(cluster)["shards"]) == 1
+        assert [objects.call(documents.Document.size, key) for key in keys] == [text_bytes] * len(keys)
+        assert len([*objects.list(documents.Document)]) == len(keys)
+    assert not any("Traceback" in node.log_text() for node in cluster.nodes)

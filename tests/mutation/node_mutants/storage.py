@@ -30,7 +30,7 @@ MUTANTS: Final = (
     Mutant(
         "hung_node_stays_connected",
         "Clients leave a node that cannot commit: a node with a hung disk keeps exchanging heartbeats",
-        (Change("quorate.node.node", "self.peer_status.disconnect_all()", "pass"),),
+        (Change("quorate.node.node", "self._peer_links.disconnect_all()", "pass"),),
         check=("hung disk", "liveness"),
     ),
     Mutant(

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from quorate.consensus.registry import PROTOCOLS
 from quorate.node.admin.health import readyz
-from quorate.node.membership.peer_status import PeerTracker
+from quorate.node.membership.peer_links import PeerLinks
 from quorate.node.monitoring.stall_detector import StallDetector
 from quorate.simulation.runner.run import PlanOptions, generate_plan, run
 from quorate.simulation.runtime.plan import Injection, RunResult
@@ -81,7 +81,7 @@ def test_healing_restarts_a_node_that_is_blocked_on_its_disk() -> None:
 
 
 def test_check_fails_if_hung_nodes_stay_connected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(PeerTracker, "disconnect_all", lambda self: None)
+    monkeypatch.setattr(PeerLinks, "disconnect_all", lambda self: None)
     harness = start(is_idle=True)
     harness.inject("hung-disk", "majority")
     harness.advance(12)

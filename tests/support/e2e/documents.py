@@ -6,7 +6,7 @@ import quorate
 from quorate import crdt
 
 
-class Document(quorate.Object):
+class Document(quorate.Object, allow_delete=True):
     """A text."""
 
     text: str = ""

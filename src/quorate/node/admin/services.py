@@ -41,13 +41,13 @@ from quorate.node.replication.messages import LedShard, ServiceQuery, ServiceRep
 from quorate.node.runtime import NodeRuntime
 from quorate.node.security.cluster_listeners import ClusterListeners
 from quorate.node.sharding.hosted_router import HostedRouter
-from quorate.node.sharding.operations import SHARDED_SERVICE
 from quorate.services.common.shard_map import ShardId
 from quorate.services.membership.commands import CreateGroup, DropGroup
 from quorate.services.membership.directory import GroupRecord
 from quorate.services.membership.frontend import ChangeRejectedError, ClusterFrontend, OutcomeUnknownError
 from quorate.services.membership.store import ClusterStore
 from quorate.services.registry import CLIENT_LISTENERS, SERVICES, listeners_of
+from quorate.services.sharded import SHARDED_SERVICE
 
 DRAIN_POLL_INTERVAL_S: Final = 0.5
 DRAIN_REPORT_TIMEOUT_S: Final = 3.0

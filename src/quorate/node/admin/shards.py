@@ -28,14 +28,15 @@ from quorate.net.wire.admin import ChangeResponse, ShardNodeStatus, ShardStatus
 from quorate.node.admin.server import Body, Handler, Route
 from quorate.node.admin.services import ServiceOperations
 from quorate.node.config.config import DEFAULT_REVISION_BUMP, MAX_REVISION_BUMP, NodeConfig
-from quorate.node.sharding.decisions import shards_to_repair, unavailable_reason
+from quorate.node.sharding.decisions import unavailable_reason
 from quorate.node.sharding.description import describe_placement
 from quorate.node.sharding.hosted_router import HostedRouter
-from quorate.node.sharding.operations import SHARDED_SERVICE, START_TIMEOUT_S, ShardOperations
+from quorate.node.sharding.operations import START_TIMEOUT_S, ShardOperations
 from quorate.services.cluster_admin import ClusterChangeError, ClusterErrorCode
 from quorate.services.common.shard_map import MoveObstacle
 from quorate.services.membership.placement import ReplicaMove
 from quorate.services.membership.store import ClusterStore
+from quorate.services.sharded import SHARDED_SERVICE
 
 RECOVERY_RISK: Final = (
     "acknowledged writes that only the lost nodes had stored will be lost, cross-shard transactions may be left "
@@ -137,7 +138,7 @@ class ShardRoutes:
         claims = [(node, led) for node, report in reports.items() if report is not None for led in report.led_shards]
         leaders = {led.group: (node, led.stats) for node, led in sorted(claims, key=lambda claim: claim[1].term)}
         health = self._shard_operations.health()
-        to_repair = shards_to_repair(store, health)
+        to_repair = {move.shard for move in self._shard_operations.plan(None).moves}
 
         def complete_shard(shard: ShardStatus) -> ShardStatus:
             leader, stats = leaders.get(shard.group, (None, {}))

@@ -21,8 +21,8 @@ from quorate.node.admin.services import ServiceOperations
 from quorate.node.membership.peer_status import PeerTracker
 from quorate.node.replication.messages import EventualReport, ServiceReport
 from quorate.node.sharding.hosted_router import HostedRouter
-from quorate.node.sharding.operations import SHARDED_SERVICE
 from quorate.services.membership.store import ClusterStore
+from quorate.services.sharded import SHARDED_SERVICE
 
 WAIT_TIMEOUT_S: Final = 5.0
 DRY_RUN_TIMEOUT_S: Final = 2.5

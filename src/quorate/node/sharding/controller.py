@@ -1,7 +1,7 @@
 """Keeps the replicas of the shards where they belong, without an operator.
 
 Every node tracks which members are alive, and sends them a `ShardReport`. Only the leader of the cluster group acts on
-that. It submits one command of `decisions.next_automatic_command` at a time, and balances leaders with
+that. It submits one command of `decisions.plan` at a time, and balances leaders with
 `LeaderPlacement`. The controller keeps no durable state. A new leader of the cluster group continues from the store,
 which rejects the stale plans of the old one.
 
@@ -26,11 +26,11 @@ from quorate.node.quotas import QuotaTracker
 from quorate.node.replication.driver import Driver
 from quorate.node.replication.messages import REPORT_INTERVAL_MS, ShardReport
 from quorate.node.replication.outbox import Outbox
-from quorate.node.sharding.decisions import NodeHealth, next_automatic_command
+from quorate.node.sharding.decisions import NodeHealth, Plan, Request, plan
 from quorate.node.sharding.hosted_router import HostedRouter
-from quorate.node.sharding.operations import SHARDED_SERVICE
 from quorate.node.storage.disk_space import DiskSpace
-from quorate.services.membership.commands import MarkBalanced, PlaceShard
+from quorate.services.common.quota import Usage
+from quorate.services.membership.commands import AnyCommand, PlaceShard
 from quorate.services.membership.frontend import ClusterFrontend
 from quorate.services.membership.sharding import replica_sets
 from quorate.services.membership.store import ClusterStore, MembershipResult
@@ -91,7 +91,7 @@ class PlacementController:
         self._downtime_ms: Counter[NodeId] = Counter()
         """How long each unreachable member has been so."""
         self.reports: dict[NodeId, ShardReport] = {}
-        """The last report of each live member, including this node."""
+        """The last report of each live member, including this node. Its storage usage is read from `QuotaTracker`."""
         self._sent_reports: dict[NodeId, tuple[ShardReport, int]] = {}
         """The last report that each live peer was sent, and when."""
         self._backoffs: dict[NodeId, _MoveBackoff] = {}
@@ -121,25 +121,27 @@ class PlacementController:
         live = frozenset([self._node_id, *self._live_peers()])
         full_disks = self._disks.full_peers().union([self._node_id] if self._disks.is_full() else [])
         full_disks |= {node for node, report in self.reports.items() if report.lacks_snapshot_space}
-        full = full_disks.union(node for node, report in self.reports.items() if report.is_full)
+        full = full_disks.union(node for node, each in self.usage().nodes.items() if each.is_full and node in live)
         delay_ms = 1000 * self._config.placement.rebuild_delay_s
         downtimes_ms = {node: downtime_ms for node, downtime_ms in self._downtime_ms.items() if node not in live}
         lost = frozenset(node for node, downtime_ms in downtimes_ms.items() if 0 < delay_ms <= downtime_ms)
         down = lost.union(node for node, downtime_ms in downtimes_ms.items() if downtime_ms >= MOVE_TARGET_TIMEOUT_MS)
-        quota_bytes = dict.fromkeys(live, self._quotas.quota_of(SHARDED_SERVICE).limit_bytes)  # Until they report.
-        quota_bytes |= {node: report.quota_bytes for node, report in self.reports.items() if report.quota_bytes}
-        # Of a shard's sizes, the largest remains. A replica that is catching up reports too little.
-        shard_bytes = dict(sorted(size for report in self.reports.values() for size in report.shard_bytes.items()))
-        is_awaiting_reports = self._is_awaiting_reports(live)
-        return NodeHealth(live, full, down | full_disks, lost, quota_bytes, shard_bytes, is_awaiting_reports)
+        return NodeHealth(live, full, down | full_disks, lost)
 
-    def _is_awaiting_reports(self, live: frozenset[NodeId]) -> bool:
-        """Return whether a member of a sharded cluster has just connected, and has not reported yet."""
-        now_ms = self._last_step_ms
-        return self._store.sharding.shard_map is not None and any(
-            now_ms - self.live_since_ms.get(node, now_ms) <= REPEAT_REPORT_MS + REPORT_INTERVAL_MS
+    def usage(self) -> Usage:
+        """Return the members' storage usage. A member that has just connected gets a few seconds to report its own."""
+        live, now_ms = {self._node_id, *self._live_peers()}, self._last_step_ms
+        awaited = frozenset(
+            node
             for node in live.intersection(self._store.members).difference(self.reports)
+            if self._store.sharding.shard_map is not None
+            and now_ms - self.live_since_ms.get(node, now_ms) <= REPEAT_REPORT_MS + REPORT_INTERVAL_MS
         )
+        return self._quotas.sharded_usage(live, awaited)
+
+    def plan(self, request: Request | None) -> Plan:
+        """Plan a request with this node's view of the members."""
+        return plan(self._store, self.health(), self.usage(), request)
 
     def _track_members(self, now_ms: int, elapsed_ms: int) -> None:
         members, live = self._store.members, {self._node_id, *self._live_peers()}
@@ -148,17 +150,13 @@ class PlacementController:
         self.reports = {node: report for node, report in self.reports.items() if node in self.live_since_ms}
 
     def _send_report(self, now_ms: int) -> None:
-        quota = self._quotas.quota_of(SHARDED_SERVICE)
-        unit_bytes = max(quota.own_limit_bytes // 1024, 1)
-        report = self.reports[self._node_id] = ShardReport(
+        report = self._quotas.shard_report(
             self._leader_placement.led_terms(),
-            is_full=quota.is_reached(),
             can_lead=self._leader_placement.can_lead(now_ms)
             and all(h.router.can_lead() for h in self._routers.values()),
             lacks_snapshot_space=self._disks.has_rejected_snapshot(),
-            quota_bytes=quota.own_limit_bytes,
-            shard_bytes={shard: used + -used % unit_bytes for shard, used in quota.measure_shards().items()},
         )
+        self.on_report(self._node_id, report)
         unrelated = self._peer_status.unrelated_peers()
         previous, self._sent_reports = self._sent_reports, {}
         for peer in self._live_peers():
@@ -170,8 +168,9 @@ class PlacementController:
         self._driver.schedule()
 
     def on_report(self, peer: NodeId, report: ShardReport) -> None:
-        if peer in self._store.members:
+        if peer == self._node_id or peer in self._store.members:
             self.reports[peer] = report
+            self._quotas.on_shard_report(peer, report)
 
     # --- replicas ----------------------------------------------------------------------------
 
@@ -194,13 +193,15 @@ class PlacementController:
         return health._replace(full=health.full.union(avoided))
 
     def _move_replicas(self, frontend: ClusterFrontend, now_ms: int) -> None:
-        store, health = self._store, self._avoid_full_targets(self.health(), now_ms)
+        store, health, usage = self._store, self._avoid_full_targets(self.health(), now_ms), self.usage()
         versions = store.version, store.directory.version, store.sharding.version
         # A new data node becomes available by publishing its name, which changes no version.
-        inputs = versions, [member.name for member in store.members.values()], store.pending_groups(), health
+        names = [member.name for member in store.members.values()]
+        sizes = {node: (each.own_quota_bytes, each.shard_bytes) for node, each in usage.nodes.items()}
+        inputs = versions, names, store.pending_groups(), health, sizes, usage.awaited
         if inputs == self._idle_inputs or (self._submission is not None and not self._submission.done()):
             return
-        command = next_automatic_command(store, health)
+        command = plan(store, health, usage, None).command
         if command is None:
             self._idle_inputs = inputs
             return
@@ -209,9 +210,7 @@ class PlacementController:
         self._submission.add_done_callback(lambda future: _log_move(command, previous, future))
 
 
-def _log_move(
-    command: PlaceShard | MarkBalanced, previous: tuple[int, ...], future: asyncio.Future[MembershipResult]
-) -> None:
+def _log_move(command: AnyCommand, previous: tuple[int, ...], future: asyncio.Future[MembershipResult]) -> None:
     is_applied = not future.cancelled() and future.exception() is None and future.result().changed
     if is_applied and isinstance(command, PlaceShard):
         _log.info("shard %d: moving from nodes %s to nodes %s", command.shard, [*previous], [*command.nodes])

@@ -1,4 +1,4 @@
-"""Turns the cluster store and the health of the nodes into placement commands. The functions have no side effects.
+"""Turns the cluster store, the nodes' health and their storage usage into placement commands, without side effects.
 
 `services.membership.placement` knows the rules for a good placement. This module adds what depends on the moment: which
 nodes can take a replica, and whether a shard would keep a quorum of live replicas during a move.
@@ -7,15 +7,24 @@ nodes can take a replica, and whether a shard would keep a quorum of live replic
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator
+from functools import cached_property, reduce
 from typing import Final, NamedTuple
 
+from quorate.services.common.quota import Usage
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId
-from quorate.services.membership.commands import MarkBalanced, NodeLabels, PlaceShard, StartReshard
+from quorate.services.membership.commands import (
+    Drain,
+    InvalidChangeError,
+    MarkBalanced,
+    NodeLabels,
+    PlaceShard,
+    Rebalance,
+    StartReshard,
+)
 from quorate.services.membership.directory import ReplicaSet
 from quorate.services.membership.placement import (
     Layout,
-    Placement,
     PlacementError,
     QuotaRoom,
     ReplicaMove,
@@ -24,6 +33,7 @@ from quorate.services.membership.placement import (
 )
 from quorate.services.membership.sharding import NOT_SHARDED, check_reshard, replica_sets
 from quorate.services.membership.store import ClusterStore
+from quorate.services.sharded import SHARDED_SERVICE
 
 MAX_CONCURRENT_MOVES: Final = 2
 """The limit for automatic moves to one node, and in a small cluster for all of them. Each sends a snapshot, which
@@ -44,12 +54,62 @@ class NodeHealth(NamedTuple):
     """The nodes for which a move does not wait, because their disk is full or they have been unreachable for long."""
     lost: frozenset[int] = frozenset()
     """The nodes that have been unreachable for so long that their replicas are rebuilt elsewhere."""
-    quota_bytes: Mapping[int, int] = {}
-    """The storage quota of each live node."""
-    shard_bytes: Mapping[ShardId, int] = {}
-    """How much of a node's quota a replica of each shard uses."""
-    is_awaiting_reports: bool = False
-    """Whether a node owes its first report. Plans must wait, because it and its shards would seem to be empty."""
+
+
+class Reshard(NamedTuple):
+    """An operator's request for a number of shards. A `replica_count` of None keeps the current one."""
+
+    shard_count: int
+    replica_count: int | None = None
+
+
+class Move(NamedTuple):
+    """An operator's request to move one replica."""
+
+    shard: ShardId
+    source: int
+    target: int
+
+
+type Request = Reshard | Move | Drain | Rebalance
+
+
+class Plan(NamedTuple):
+    """The result of `plan`. It has a command, has a refusal or is waiting, unless there is nothing to do."""
+
+    command: StartReshard | PlaceShard | MarkBalanced | Drain | Rebalance | None = None
+    moves: Iterable[ReplicaMove] = ()
+    """The moves that restore the placement rules and, after a `Rebalance`, the balance. They are computed lazily."""
+    refusal: str | None = None
+    is_waiting: bool = False
+    """Whether a node owes its first report. Until then, it and its shards would seem to be empty."""
+
+
+def plan(store: ClusterStore, health: NodeHealth, usage: Usage, request: Request | None) -> Plan:
+    """Plan an operator's request or, without one, the next step of the cluster group's leader."""
+    if isinstance(request, Drain) and (not request.is_draining or request.node in store.sharding.draining):
+        return Plan(request)  # This places no replica.
+    if isinstance(request, Reshard):
+        health = health._replace(lost=frozenset())  # Otherwise, an outage would lower the default replica count.
+    planner = _Planner(store, health, usage, [request.node] if isinstance(request, Drain) else [])
+    moves = planner.moves(is_balancing=isinstance(request, Rebalance))
+    if usage.awaited:
+        return Plan(moves=moves, is_waiting=True)
+    try:
+        match request:
+            case None:
+                return Plan(planner.next_automatic_command(), moves)
+            case Reshard():
+                return Plan(planner.reshard(request), moves)
+            case Move():
+                return Plan(planner.move(request), moves)
+            case Drain():
+                planner.check_drain(request.node)
+            case Rebalance():
+                planner.replica_set(FIRST_SHARD)
+    except (InvalidChangeError, PlacementError) as error:
+        return Plan(refusal=str(error))
+    return Plan(request, moves)
 
 
 def unavailable_reason(store: ClusterStore, health: NodeHealth, node: int) -> str | None:
@@ -72,188 +132,169 @@ def unavailable_reason(store: ClusterStore, health: NodeHealth, node: int) -> st
     return None
 
 
-def build_layout(store: ClusterStore, health: NodeHealth, without: Collection[int] = ()) -> Layout:
-    """Return the nodes that may hold replicas. A voter that lost its data keeps its replicas while it is resynced."""
-    holders = {node for replica_set in replica_sets(store).values() for node in replica_set.nodes}
-    excluded = {*store.sharding.draining, *health.lost, *without}
-    nodes = [node for node, member in store.members.items() if member.voter or node in holders]
-    by_shard = replica_sets(store)
-    degraded = {shard for shard, each in by_shard.items() if not health.lost.isdisjoint(each.nodes)}
-    room = QuotaRoom(health.quota_bytes, health.shard_bytes, degraded)
-    for shard, replica_set in by_shard.items():
+class _Planner:
+    """Holds the inputs of one `plan`. The methods for requests raise `PlacementError` or `InvalidChangeError`."""
+
+    def __init__(self, store: ClusterStore, health: NodeHealth, usage: Usage, draining: Collection[int]) -> None:
+        """`draining` are the nodes to treat as if they were being drained already."""
+        self._store, self._health, self._usage = store, health, usage
+        self._draining = {*store.sharding.draining, *draining}
+        self._by_shard = replica_sets(store)
+        self._placement = {shard: each.nodes for shard, each in self._by_shard.items()}
+        """The nodes of each shard, as they will be once the moves in progress have finished."""
+
+    @cached_property
+    def _layout(self) -> Layout:
+        return self._build_layout(self._draining | self._health.lost)
+
+    def _build_layout(self, leaving: set[int]) -> Layout:
+        """Return the nodes that may hold replicas. A voter that lost its data keeps its replicas during the resync."""
+        store, health = self._store, self._health
+        placed = {node for nodes in self._placement.values() for node in nodes}
+        nodes = [node for node, member in store.members.items() if member.voter or node in placed]
         # Neither the quota nor the usage of a node that is leaving may prevent the moves of its replicas.
-        for node in {*replica_set.nodes, *replica_set.reached_nodes} - excluded:
-            room.add_replica(node, shard)
-    return Layout(
-        {node: store.sharding.labels.get(node, NodeLabels()) for node in nodes if node not in excluded},
-        [node for node in nodes if unavailable_reason(store, health, node) is None],
-        store.sharding.leader_zone,
-        store.data_nodes,
-        room,
-        {shard for shard, each in by_shard.items() if quorum_problem(store, health, shard, each.nodes)},
-    )
+        during = {shard: [*{*each.nodes, *each.reached_nodes} - leaving] for shard, each in self._by_shard.items()}
+        after = {shard: [*{*nodes} - leaving] for shard, nodes in self._placement.items()}
+        return Layout(
+            {node: store.sharding.labels.get(node, NodeLabels()) for node in nodes if node not in leaving},
+            [node for node in nodes if unavailable_reason(store, health, node) is None],
+            store.sharding.leader_zone,
+            store.data_nodes,
+            room=QuotaRoom(self._usage, self._usage.shard_bytes(health.live)).with_replicas(during, after),
+            full=health.full & health.live,
+            lost=health.lost,
+            without_quorum={shard for shard, nodes in self._placement.items() if self._quorum_problem(shard, nodes)},
+        )
 
-
-def current_placement(store: ClusterStore) -> Placement:
-    """Return the nodes of each shard, as they will be once the moves in progress have finished."""
-    return {shard: replica_set.nodes for shard, replica_set in replica_sets(store).items()}
-
-
-def quorum_problem(store: ClusterStore, health: NodeHealth, shard: ShardId, nodes: Iterable[int]) -> str | None:
-    """Return a message unless a majority of the voters among `nodes` is alive."""
-    voters = [node for node in nodes if node in store.members and store.members[node].voter]
-    live_count = sum(node in health.live for node in voters)
-    if live_count > len(voters) // 2:
+    def _quorum_problem(self, shard: ShardId, *node_sets: Iterable[int]) -> str | None:
+        """Return a message unless a majority of the voters in each set of nodes is alive."""
+        members = self._store.members
+        for nodes in node_sets:
+            voters = [node for node in nodes if node in members and members[node].voter]
+            if (live_count := len(self._health.live.intersection(voters))) <= len(voters) // 2:
+                return (
+                    f"shard {shard} needs a quorum before and after a move, but only {live_count} of the replicas on "
+                    f"nodes {', '.join(map(str, voters))} can be reached: bring the others back first, or see "
+                    "`quorate shard recover` if they are lost for good"
+                )
         return None
-    return (
-        f"shard {shard} needs a quorum before and after a move, but only {live_count} of the replicas on nodes "
-        f"{', '.join(map(str, voters))} can be reached: bring the others back first, or see `quorate shard recover` if "
-        "they are lost for good"
-    )
 
+    def moves(self, *, is_balancing: bool = False) -> Iterator[ReplicaMove]:
+        receivers = self._layout.available if is_balancing else ()
+        yield from plan_moves(self._layout, self._placement, self._store.sharding.replica_count, receivers, ())
 
-# --- requests of an operator -----------------------------------------------------------------
+    def replica_set(self, shard: ShardId) -> ReplicaSet:
+        if not self._by_shard:
+            raise PlacementError(NOT_SHARDED)
+        if shard not in self._by_shard:
+            raise PlacementError(f"there is no shard {shard}: see `quorate shard list`")
+        return self._by_shard[shard]
 
+    # --- requests of an operator -------------------------------------------------------------
 
-def plan_reshard(
-    store: ClusterStore, health: NodeHealth, service: str, shard_count: int, replica_count: int | None
-) -> StartReshard:
-    """Return the command that starts a reshard. Raises `InvalidChangeError` or `PlacementError`."""
-    shard_map, state = check_reshard(store, service, shard_count), store.sharding
-    if replica_count is not None and replica_count < 1:
-        raise PlacementError(f"a shard needs at least one replica, not {replica_count}")
-    layout = build_layout(store, health._replace(lost=frozenset()))
-    count = replica_count or min(state.replica_count, len(layout.nodes))
-    added = range(state.next_shard, state.next_shard + shard_count - len(shard_map.groups))
-    unplaced = [*([FIRST_SHARD] if state.shard_map is None else []), *added]
-    placements = place_new_shards(layout, current_placement(store), unplaced, count)
-    return StartReshard(
-        shard_map.version,
-        store.directory.version,
-        service,
-        shard_count,
-        replica_count or state.replica_count,
-        {shard: tuple(nodes) for shard, nodes in placements.items()},
-    )
+    def reshard(self, request: Reshard) -> StartReshard:
+        store, (shard_count, replica_count) = self._store, request
+        shard_map, state = check_reshard(store, SHARDED_SERVICE, shard_count), store.sharding
+        if replica_count is not None and replica_count < 1:
+            raise PlacementError(f"a shard needs at least one replica, not {replica_count}")
+        count = replica_count or min(state.replica_count, len(self._layout.nodes))
+        added = range(state.next_shard, state.next_shard + shard_count - len(shard_map.groups))
+        unplaced = [*([FIRST_SHARD] if state.shard_map is None else []), *added]
+        placements = place_new_shards(self._layout, self._placement, unplaced, count)
+        return StartReshard(
+            shard_map.version,
+            store.directory.version,
+            SHARDED_SERVICE,
+            shard_count,
+            replica_count or state.replica_count,
+            {shard: tuple(nodes) for shard, nodes in placements.items()},
+        )
 
-
-def plan_requested_move(
-    store: ClusterStore, health: NodeHealth, shard: ShardId, source: int, target: int
-) -> PlaceShard:
-    """Return the command that moves one replica. Raises `PlacementError`."""
-    current = _require_replica_set(store, shard)
-    if source not in current.nodes:
-        nodes = ", ".join(map(str, current.nodes))
-        raise PlacementError(f"node {source} holds no replica of shard {shard}, which is on nodes {nodes}")
-    if target in current.nodes:
-        raise PlacementError(f"node {target} already holds a replica of shard {shard}")
-    if current.is_changing:
-        raise PlacementError(f"a replica of shard {shard} is already moving: follow it with `quorate shard list`")
-    if reason := unavailable_reason(store, health, target):
-        raise PlacementError(f"shard {shard} cannot move to node {target}, which {reason}")
-    layout = build_layout(store, health)
-    fits = layout.room.fits_for_repair if source in health.lost else layout.room.fits
-    if not fits(target, shard):
-        raise PlacementError(f"shard {shard} cannot move to node {target}, which {_NO_ROOM}")
-    zone_limit = layout.zone_limit(store.sharding.replica_count)
-    if conflict := layout.move_conflict(current.nodes, source, target, zone_limit):
-        raise PlacementError(f"shard {shard} cannot move to node {target}: {conflict}")
-    moved = ReplicaMove(shard, source, target).applied_to(current.nodes)
-    if problem := quorum_problem(store, health, shard, current.nodes) or quorum_problem(store, health, shard, moved):
-        raise PlacementError(problem)
-    return PlaceShard(store.directory.version, shard, moved, is_pinned=True)
-
-
-def plan_rebalance(store: ClusterStore, health: NodeHealth) -> Iterator[ReplicaMove]:
-    """Return the moves that would follow a `Rebalance` now, which are computed lazily. Raises `PlacementError`."""
-    _require_replica_set(store, FIRST_SHARD)
-    layout = build_layout(store, health)
-    return plan_moves(layout, current_placement(store), store.sharding.replica_count, layout.available, ())
-
-
-def shards_to_repair(store: ClusterStore, health: NodeHealth) -> set[ShardId]:
-    """Return the shards that break a placement rule, such as the replica count, which a move could restore now."""
-    moves = plan_moves(build_layout(store, health), current_placement(store), store.sharding.replica_count, (), ())
-    return {move.shard for move in moves}
-
-
-def check_drain(store: ClusterStore, health: NodeHealth, node: int) -> None:
-    """Raise `PlacementError` unless all replicas of a node can move elsewhere now."""
-    placement = {shard: nodes for shard, nodes in current_placement(store).items() if node in nodes}
-    if not placement:
-        return
-    count = min(store.sharding.replica_count, max(map(len, placement.values())))
-    try:
-        build_layout(store, health._replace(lost=frozenset()), [node]).check(count)
-    except PlacementError as error:
-        raise PlacementError(
-            f"too few nodes would remain without node {node} (see also `quorate member replace`): {error}"
-        ) from None
-    layout = build_layout(store, health, [node])
-    moves = plan_moves(layout, current_placement(store), store.sharding.replica_count, (), ())
-    moving = {move.shard for move in moves if move.source == node}
-    for shard, nodes in placement.items():
-        if problem := quorum_problem(store, health, shard, nodes):
+    def move(self, request: Move) -> PlaceShard:
+        store, layout, (shard, source, target) = self._store, self._layout, request
+        current = self.replica_set(shard)
+        if source not in current.nodes:
+            nodes = ", ".join(map(str, current.nodes))
+            raise PlacementError(f"node {source} holds no replica of shard {shard}, which is on nodes {nodes}")
+        if target in current.nodes:
+            raise PlacementError(f"node {target} already holds a replica of shard {shard}")
+        if current.is_changing:
+            raise PlacementError(f"a replica of shard {shard} is already moving: follow it with `quorate shard list`")
+        if reason := self._obstacle(layout.room, target, shard, is_rebuild=source in self._health.lost):
+            raise PlacementError(f"shard {shard} cannot move to node {target}, which {reason}")
+        zone_limit = layout.zone_limit(store.sharding.replica_count)
+        if conflict := layout.move_conflict(current.nodes, source, target, zone_limit):
+            raise PlacementError(f"shard {shard} cannot move to node {target}: {conflict}")
+        moved = ReplicaMove(*request).applied_to(current.nodes)
+        if problem := self._quorum_problem(shard, current.nodes, moved):
             raise PlacementError(problem)
-        if shard not in moving:
-            reasons = {other: unavailable_reason(store, health, other) for other in store.shard_voters if other != node}
-            targets = {*layout.available} - {*nodes}
-            reasons |= {other: _NO_ROOM for other in targets if not layout.room.fits_for_repair(other, shard)}
-            obstacles = "; ".join(f"node {other} {reason}" for other, reason in reasons.items() if reason)
-            raise PlacementError(f"no node can take the replica of shard {shard} from node {node} now: {obstacles}")
+        return PlaceShard(store.directory.version, shard, moved, is_pinned=True)
 
+    def check_drain(self, node: int) -> None:
+        """Raise unless the controller's moves would take all replicas off a node."""
+        held = {shard: nodes for shard, nodes in self._placement.items() if node in nodes}
+        if not held:
+            return
+        count = min(self._store.sharding.replica_count, max(map(len, held.values())))
+        try:
+            self._build_layout(self._draining).check(count)
+        except PlacementError as error:
+            raise PlacementError(
+                f"too few nodes would remain without node {node} (see also `quorate member replace`): {error}"
+            ) from None
+        moves = [*self.moves()]
+        for shard, nodes in held.items():
+            if problem := self._quorum_problem(shard, nodes):
+                raise PlacementError(problem)
+            if not any(move.shard == shard and move.source == node for move in moves):
+                room = reduce(QuotaRoom.with_move, moves, self._layout.room)
+                others = [other for other in self._store.shard_voters if other != node]
+                reasons = {other: self._obstacle(room, other, shard, node in self._health.lost) for other in others}
+                obstacles = "; ".join(f"node {other} {reason}" for other, reason in reasons.items() if reason)
+                raise PlacementError(f"no node can take the replica of shard {shard} from node {node} now: {obstacles}")
 
-def _require_replica_set(store: ClusterStore, shard: ShardId) -> ReplicaSet:
-    by_shard = replica_sets(store)
-    if not by_shard:
-        raise PlacementError(NOT_SHARDED)
-    if shard not in by_shard:
-        raise PlacementError(f"there is no shard {shard}: see `quorate shard list`")
-    return by_shard[shard]
+    def _obstacle(self, room: QuotaRoom, node: int, shard: ShardId, is_rebuild: bool) -> str | None:
+        """Like `unavailable_reason`, but for a replica of this shard."""
+        has_room = node in self._placement[shard] or room.fits(node, shard, is_rebuild=is_rebuild)
+        return unavailable_reason(self._store, self._health, node) or (None if has_room else _NO_ROOM)
 
+    # --- automatic steps ---------------------------------------------------------------------
 
-# --- automatic steps -------------------------------------------------------------------------
-
-
-def next_automatic_command(store: ClusterStore, health: NodeHealth) -> PlaceShard | MarkBalanced | None:
-    """Return the command that the leader of the cluster group should submit now, if any."""
-    state, by_shard = store.sharding, replica_sets(store)
-    if state.shard_map is None or health.is_awaiting_reports:
+    def next_automatic_command(self) -> PlaceShard | MarkBalanced | None:
+        store, health, placement, state = self._store, self._health, self._placement, self._store.sharding
+        if state.shard_map is None:
+            return None
+        if health.lost.intersection(state.balanced):
+            # Such a node gets its share again if it returns.
+            return MarkBalanced(state.version, tuple(node for node in state.balanced if node not in health.lost))
+        layout = self._layout
+        postponed = {shard for shard, each in self._by_shard.items() if each.is_starting_epoch}
+        moving = {shard: each for shard, each in self._by_shard.items() if each.is_changing and shard not in postponed}
+        for shard, replica_set in moving.items():
+            if (nodes := _redirect_stuck_move(store, health, replica_set)) != replica_set.nodes:
+                return PlaceShard(store.directory.version, shard, nodes)
+        # A shard without a quorum cannot finish its move, and must not hold up the others.
+        active = [each for shard, each in moving.items() if not self._quorum_problem(shard, each.reached_nodes)]
+        incoming = Counter(node for each in active for node in {*each.nodes} - {*each.reached_nodes})
+        busy = {node for node, count in incoming.items() if count >= MAX_CONCURRENT_MOVES}
+        # Balance can wait until the cluster is calm. A node that is restarting would distort the plan.
+        restarting = {*layout.nodes} - health.live - (health.stuck & store.data_nodes)
+        is_calm = not (state.shard_map.target or store.pending_groups() or restarting)
+        can_start = len(active) < max(MAX_CONCURRENT_MOVES, len(layout.nodes) // NODES_PER_MOVE)
+        receivers = [node for node in layout.available if is_calm and can_start and node not in state.balanced]
+        for move in plan_moves(layout, placement, state.replica_count, {*receivers} - busy, {*state.pinned, *moving}):
+            nodes = move.applied_to(placement[move.shard])
+            is_source_stuck = move.source in health.stuck
+            if (
+                move.shard not in postponed
+                and (is_source_stuck if move.shard in moving else can_start and move.target not in busy)
+                and self._quorum_problem(move.shard, placement[move.shard], nodes) is None
+            ):
+                return PlaceShard(store.directory.version, move.shard, nodes)
+            postponed.add(move.shard)
+        if receivers and not active:
+            return MarkBalanced(state.version, (*state.balanced, *receivers))
         return None
-    if health.lost.intersection(state.balanced):
-        # Such a node gets its share again if it returns.
-        return MarkBalanced(state.version, tuple(node for node in state.balanced if node not in health.lost))
-    layout = build_layout(store, health)
-    by_shard = {shard: replica_set for shard, replica_set in by_shard.items() if not replica_set.is_starting_epoch}
-    moving = {shard: replica_set for shard, replica_set in by_shard.items() if replica_set.is_changing}
-    for shard, replica_set in moving.items():
-        if (nodes := _redirect_stuck_move(store, health, replica_set)) != replica_set.nodes:
-            return PlaceShard(store.directory.version, shard, nodes)
-    # A shard without a quorum cannot finish its move, and must not hold up the others.
-    active = [each for shard, each in moving.items() if not quorum_problem(store, health, shard, each.reached_nodes)]
-    incoming = Counter(node for each in active for node in {*each.nodes} - {*each.reached_nodes})
-    busy = {node for node, count in incoming.items() if count >= MAX_CONCURRENT_MOVES}
-    # Balance can wait until the cluster is calm. A node that is restarting would distort the plan.
-    restarting = {*layout.nodes} - health.live - (health.stuck & store.data_nodes)
-    is_calm = not (state.shard_map.target or store.pending_groups() or restarting)
-    can_start = len(active) < max(MAX_CONCURRENT_MOVES, len(layout.nodes) // NODES_PER_MOVE)
-    receivers = [node for node in layout.available if is_calm and can_start and node not in state.balanced]
-    placement = current_placement(store)
-    postponed = placement.keys() - by_shard.keys()
-    for move in plan_moves(layout, placement, state.replica_count, {*receivers} - busy, {*state.pinned, *moving}):
-        nodes = move.applied_to(placement[move.shard])
-        is_source_stuck = move.source in health.stuck
-        if (
-            move.shard not in postponed
-            and (is_source_stuck if move.shard in moving else can_start and move.target not in busy)
-            and quorum_problem(store, health, move.shard, placement[move.shard]) is None
-            and quorum_problem(store, health, move.shard, nodes) is None
-        ):
-            return PlaceShard(store.directory.version, move.shard, nodes)
-        postponed.add(move.shard)
-    if receivers and not active:
-        return MarkBalanced(state.version, (*state.balanced, *receivers))
-    return None
 
 
 def _redirect_stuck_move(store: ClusterStore, health: NodeHealth, replica_set: ReplicaSet) -> tuple[int, ...]:

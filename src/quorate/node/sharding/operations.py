@@ -7,12 +7,11 @@ has committed the request. The data moves afterwards, which `description.describ
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection
 from typing import Final
 
 from quorate.node.replication.history_check import CONFLICT_LINK
-from quorate.node.sharding import decisions
-from quorate.node.sharding.decisions import NodeHealth
+from quorate.node.sharding.decisions import Move, NodeHealth, Plan, Request, Reshard
 from quorate.node.sharding.recovery import CollectReports, RecoveryPlan, SilentSurvivorError, plan_recovery
 from quorate.services.cluster_admin import ClusterChangeError, ClusterErrorCode
 from quorate.services.common.shard_map import ShardId
@@ -25,11 +24,10 @@ from quorate.services.membership.commands import (
     SetLeaderZone,
 )
 from quorate.services.membership.frontend import ChangeRejectedError, ClusterFrontend, OutcomeUnknownError
-from quorate.services.membership.placement import PlacementError, ReplicaMove
+from quorate.services.membership.placement import ReplicaMove
 from quorate.services.membership.sharding import STALE_PLAN, replica_sets
 from quorate.services.membership.store import ClusterStore
 
-SHARDED_SERVICE: Final = "objects"
 TIMEOUT_S: Final = 10.0
 START_TIMEOUT_S: Final = 3.0
 MAX_ATTEMPTS: Final = 5
@@ -47,11 +45,13 @@ class ShardOperations:
         self,
         frontend: Callable[[], ClusterFrontend | None],
         health: Callable[[], NodeHealth],
+        plan: Callable[[Request | None], Plan],
         collect_reports: CollectReports,
     ) -> None:
         """`frontend` returns None until this node is a member."""
         self._frontend = frontend
         self.health = health
+        self.plan = plan
         self._collect_reports = collect_reports
 
     async def reshard(self, shard_count: int, replica_count: int | None = None) -> None:
@@ -65,10 +65,7 @@ class ShardOperations:
         frontend = self._frontend()
         if frontend is not None and shard_count < len(replica_sets(frontend.store)):
             await self._check_histories(frontend.store)
-        await self._submit(
-            lambda store: decisions.plan_reshard(store, self.health(), SHARDED_SERVICE, shard_count, replica_count),
-            needs_usage=True,
-        )
+        await self._run(Reshard(shard_count, replica_count))
 
     async def _check_histories(self, store: ClusterStore) -> None:
         for node, report in (await self._collect_reports(store.directory.version)).items():
@@ -79,43 +76,27 @@ class ShardOperations:
 
     async def cancel_reshard(self) -> None:
         """End the reshard in progress after its current batch. The slots that have moved stay where they are."""
-        await self._submit(lambda _: CancelReshard())
+        await self._submit(CancelReshard())
 
     async def move(self, shard: ShardId, source: int, target: int) -> None:
         """Start moving a shard's replica between two nodes. Automatic balancing skips the shard until `rebalance`."""
-        await self._submit(
-            lambda store: decisions.plan_requested_move(store, self.health(), shard, source, target), needs_usage=True
-        )
+        await self._run(Move(shard, source, target))
 
     async def rebalance(self, dry_run: bool = False) -> list[ReplicaMove]:
         """Start evening out the replica counts, unless `dry_run` is set. Return the expected moves."""
-        planned: Iterable[ReplicaMove] = ()
-
-        def plan(store: ClusterStore) -> Rebalance | None:
-            nonlocal planned
-            planned = decisions.plan_rebalance(store, self.health())
-            return None if dry_run else Rebalance()
-
-        await self._submit(plan, needs_usage=True)
         moves = []
-        for move in planned:
+        for move in (await self._run(Rebalance(), dry_run)).moves:
             moves.append(move)
             await asyncio.sleep(0)  # With 100 nodes, planning all moves at once would delay the heartbeats.
         return moves
 
     async def drain(self, node: int, *, cancel: bool = False, dry_run: bool = False) -> None:
         """Start moving all replicas off a node, which may be down. With `cancel`, give the node its share again."""
-
-        def plan(store: ClusterStore) -> Drain | None:
-            if not cancel and node not in store.sharding.draining:
-                decisions.check_drain(store, self.health(), node)
-            return None if dry_run else Drain(node, is_draining=not cancel)
-
-        await self._submit(plan, needs_usage=not cancel)
+        await self._run(Drain(node, is_draining=not cancel), dry_run)
 
     async def set_leader_zone(self, zone: str) -> None:
         """Keep the leaders of all groups in a zone. An empty string removes the preference."""
-        await self._submit(lambda _: SetLeaderZone(zone))
+        await self._submit(SetLeaderZone(zone))
 
     async def recover(self, nodes: Collection[int], revision_bump: int, *, dry_run: bool = False) -> RecoveryPlan:
         """Declare nodes lost for good, and start recovering the shards that have no quorum without them.
@@ -141,7 +122,7 @@ class ShardOperations:
                     raise ClusterChangeError(ClusterErrorCode.FORBIDDEN, str(error)) from None
             await asyncio.sleep(0.2)
         if plan.command is not None and not dry_run:
-            await self._submit(lambda _: plan.command)
+            await self._submit(plan.command)
         return plan
 
     async def _frontend_after_election(self) -> ClusterFrontend:
@@ -169,39 +150,40 @@ class ShardOperations:
             raise ClusterChangeError(ClusterErrorCode.NOT_LEADER, message)
         return frontend
 
-    async def _submit(self, plan: Callable[[ClusterStore], AnyCommand | None], *, needs_usage: bool = False) -> None:
-        """Plan a command with the current state and replicate it. Plan again if the state changes in between.
-
-        Set `needs_usage` if the plan places replicas, and so must know whether they fit.
-        """
-        frontend = await self._current_frontend()
+    async def _run(self, request: Request, dry_run: bool = False) -> Plan:
+        """Plan a request with the current state and replicate it. Plan again if the state changes in between."""
+        frontend, loop = await self._current_frontend(), asyncio.get_running_loop()
         for _ in range(MAX_ATTEMPTS):
-            if needs_usage:
-                await self._wait_for_reports()
-            try:
-                command = plan(frontend.store)
-                if command is None:
-                    return
-                async with asyncio.timeout(TIMEOUT_S):
-                    problem = (await frontend.submit(command)).problem
-            except (InvalidChangeError, PlacementError, ChangeRejectedError) as error:
-                problem = str(error)
-            except OutcomeUnknownError, TimeoutError:
-                message = "no leader confirmed the request, which may still take effect: check `quorate shard list`"
-                raise ClusterChangeError(ClusterErrorCode.UNKNOWN, message) from None
-            if problem is None:
-                return
-            if problem != STALE_PLAN:
-                raise ClusterChangeError(ClusterErrorCode.FORBIDDEN, problem)
+            deadline_s = loop.time() + TIMEOUT_S
+            while (plan := self.plan(request)).is_waiting:
+                if loop.time() >= deadline_s:
+                    problem = "nodes that have just connected have not reported their storage usage"
+                    raise ClusterChangeError(ClusterErrorCode.CONFLICT, f"{problem}, so nothing was changed: try again")
+                await asyncio.sleep(0.05)
+            if plan.refusal is not None:
+                raise ClusterChangeError(ClusterErrorCode.FORBIDDEN, plan.refusal)
+            if dry_run or plan.command is None or await _replicate(frontend, plan.command):
+                return plan
         raise ClusterChangeError(ClusterErrorCode.CONFLICT, STALE_PLAN)
 
-    async def _wait_for_reports(self) -> None:
-        deadline_s = asyncio.get_running_loop().time() + TIMEOUT_S
-        while self.health().is_awaiting_reports:
-            if asyncio.get_running_loop().time() >= deadline_s:
-                problem = "nodes that have just connected have not reported their storage usage"
-                raise ClusterChangeError(ClusterErrorCode.CONFLICT, f"{problem}, so nothing was changed: try again")
-            await asyncio.sleep(0.05)
+    async def _submit(self, command: AnyCommand) -> None:
+        if not await _replicate(await self._current_frontend(), command):
+            raise ClusterChangeError(ClusterErrorCode.CONFLICT, STALE_PLAN)
+
+
+async def _replicate(frontend: ClusterFrontend, command: AnyCommand) -> bool:
+    """Return whether a command was applied. It is not if the state has changed since it was planned."""
+    try:
+        async with asyncio.timeout(TIMEOUT_S):
+            problem = (await frontend.submit(command)).problem
+    except (InvalidChangeError, ChangeRejectedError) as error:
+        problem = str(error)
+    except OutcomeUnknownError, TimeoutError:
+        message = "no leader confirmed the request, which may still take effect: check `quorate shard list`"
+        raise ClusterChangeError(ClusterErrorCode.UNKNOWN, message) from None
+    if problem not in (None, STALE_PLAN):
+        raise ClusterChangeError(ClusterErrorCode.FORBIDDEN, problem)
+    return problem is None
 
 
 async def _wait_until_started(frontend: ClusterFrontend) -> None:

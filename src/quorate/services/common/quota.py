@@ -10,8 +10,8 @@ replayed.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Final, TypeVar
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from typing import Any, Final, NamedTuple, TypeVar
 
 MAX_DEFAULT_QUOTA_BYTES: Final = 2 << 30
 """This is etcd's default. More data takes longer to snapshot and to load, so an operator has to ask for it."""
@@ -21,8 +21,47 @@ SMALL_WRITE_BYTES: Final = 4096
 _Container = TypeVar("_Container", bound="dict[bytes, Any] | set[bytes]")
 
 
+class NodeUsage(NamedTuple):
+    """What a node has last reported about one service's data."""
+
+    own_quota_bytes: int
+    """The quota from the node's configuration or memory limit."""
+    used_bytes: int = 0
+    """It stays 0 in a node's own record, because admission measures that usage live."""
+    moved_bytes: int = 0
+    """The receiving node's `StorageQuota.moved_bytes` when `used_bytes` arrived."""
+    is_full: bool = False
+    """Whether the node has reached the quota that it enforces. Like the sizes, it is reported only with shards."""
+    shard_bytes: Mapping[int, int] = {}
+
+
+class Usage(NamedTuple):
+    """One node's view of a service's data on all members, including itself. Only `QuotaTracker` produces it."""
+
+    nodes: Mapping[int, NodeUsage] = {}
+    """A member's record stays while it is down, because the member will have to catch up."""
+    awaited: frozenset[int] = frozenset()
+    """The nodes that have just connected, and have yet to report their shards."""
+
+    def enforced_quota_bytes(self, nodes: Iterable[int]) -> int:
+        """Return the quota that a node enforces, given itself and all nodes with which it shares a group.
+
+        It is the smallest of their own quotas. An unknown quota is no limit.
+        """
+        return min([self.nodes[node].own_quota_bytes for node in nodes if node in self.nodes], default=1 << 63)
+
+    def shard_bytes(self, live: Iterable[int] = ()) -> dict[int, int]:
+        """Return the largest reported size of each shard, because a replica that is catching up reports too little.
+
+        The reports of the `live` nodes take precedence over those of the others, which can be old.
+        """
+        preferred = {*live}
+        sizes = [(node in preferred, *size) for node, each in self.nodes.items() for size in each.shard_bytes.items()]
+        return {shard: size_bytes for _, shard, size_bytes in sorted(sizes)}
+
+
 class StorageQuota:
-    """The limit and the usage of one service's data. The node sets the limits, and the frontend sets `measure`.
+    """Connects a service to its quota. The node sets the limits and `usage`, and the service supplies the measurements.
 
     Example:
         ```python
@@ -37,13 +76,9 @@ class StorageQuota:
         """The quota from this node's configuration or memory limit."""
         self.limit_bytes = own_limit_bytes
         """The quota to enforce, which is the smallest among this node and the others that replicate its data."""
-        self.peer_bytes: dict[int, int] = {}
-        """The usage of each connected node that shares a group, scaled from its own quota to `limit_bytes`.
-
-        With shards, these nodes hold other data than this node.
-        """
-        self.multi_shard_bytes = 0
-        """The usage if this node holds several shards, or else 0. A sharded service updates it on every tick."""
+        self.usage = Usage()
+        self.moved_bytes = 0
+        """A running total of the slots that have moved between shards. It may count too much."""
         self.measure_shards: Callable[[], Mapping[int, int]] = dict
         """Returns the usage of each shard on this node, including the eventually consistent objects in its slots."""
         self.measure: Callable[[], int] = lambda: 0
@@ -61,6 +96,11 @@ class StorageQuota:
 
     def has_headroom(self) -> bool:
         return self.measure() < self.hard_limit_bytes
+
+    def peer_bytes(self, peer: int) -> int:
+        """Return a peer's reported usage, scaled from its own quota to `limit_bytes`, or 0 if it is unknown."""
+        report = self.usage.nodes.get(peer)
+        return 0 if report is None else report.used_bytes * self.limit_bytes // max(report.own_quota_bytes, 1)
 
 
 def hard_limit_of(quota_bytes: int) -> int:

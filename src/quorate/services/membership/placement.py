@@ -24,19 +24,19 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from functools import cache
-from itertools import filterfalse
-from typing import Final, NamedTuple, TypeAlias
+from dataclasses import dataclass
+from functools import cache, partial
+from itertools import chain, filterfalse, product
+from typing import NamedTuple, TypeAlias
 
 import msgspec
 
-from quorate.services.common.quota import hard_limit_of
+from quorate.services.common.quota import Usage, hard_limit_of
 from quorate.services.common.shard_map import ShardId
 from quorate.services.membership.commands import NodeLabels
 
 Placement: TypeAlias = Mapping[ShardId, Sequence[int]]
 """The nodes of each shard's replicas."""
-_UNLIMITED_BYTES: Final = 1 << 63
 
 
 class PlacementError(Exception):
@@ -62,61 +62,69 @@ class _Location(NamedTuple):
     zone: str
 
 
-class QuotaRoom:
-    """Tracks which shards fit into the nodes' storage quotas. An unknown quota or size prevents no move.
+class _Holdings(NamedTuple):
+    """The nodes of each shard, and the shards and the usage of each node."""
 
-    Each node enforces the smallest quota among itself and the nodes with which it shares a shard. A move can therefore
-    lower the quota of its target, and that of the shard's other nodes.
+    nodes: Mapping[ShardId, Sequence[int]] = {}
+    shards: Mapping[int, frozenset[ShardId]] = {}
+    used_bytes: Mapping[int, int] = {}
+
+    def with_nodes(self, placement: Placement, shard_bytes: Mapping[ShardId, int]) -> _Holdings:
+        shards, used_bytes = {**self.shards}, {**self.used_bytes}
+        for shard, nodes in placement.items():
+            for node in {*nodes}.symmetric_difference(self.nodes.get(shard, ())):
+                shards[node] = shards.get(node, frozenset()) ^ {shard}
+                used_bytes[node] = used_bytes.get(node, 0) + shard_bytes.get(shard, 0) * (1 if node in nodes else -1)
+        return _Holdings({**self.nodes, **placement}, shards, used_bytes)
+
+    def sharing(self, node: int) -> set[int]:
+        """Return a node and those with which it shares a shard."""
+        return {node}.union(*map(self.nodes.__getitem__, self.shards.get(node, ())))
+
+
+class QuotaRoom(NamedTuple):
+    """Says which replicas fit into the nodes' storage quotas. An unknown quota or size prevents no move.
+
+    A move can lower the enforced quota of its target, and that of the shard's other nodes.
     """
 
-    def __init__(
-        self, quota_bytes: Mapping[int, int], shard_bytes: Mapping[ShardId, int], degraded: Collection[ShardId] = ()
-    ) -> None:
-        """`degraded` are the shards that have lost a replica."""
-        self.shard_bytes = shard_bytes
-        self._degraded = degraded
-        self._own_bytes = defaultdict(lambda: _UNLIMITED_BYTES, quota_bytes)
-        self._enforced_bytes = self._own_bytes.copy()
-        self._used_bytes: Counter[int] = Counter()
-        self._holders: defaultdict[ShardId, list[int]] = defaultdict(list)
+    usage: Usage = Usage()
+    shard_bytes: Mapping[ShardId, int] = {}
+    during: _Holdings = _Holdings()
+    """The replicas at both ends of each move, because a source frees nothing until its move has finished."""
+    after: _Holdings = _Holdings()
 
-    def add_replica(self, node: int | None, shard: ShardId) -> None:
-        if node is None:
-            return
-        self._used_bytes[node] += self.shard_bytes.get(shard, 0)
-        self._enforced_bytes[node] = self._quota_with(node, shard)
-        for peer in self._holders[shard]:
-            self._enforced_bytes[peer] = min(self._enforced_bytes[peer], self._own_bytes[node])
-        self._holders[shard].append(node)
+    def with_replicas(self, during: Placement, after: Placement) -> QuotaRoom:
+        """Return the room if these shards are on these nodes during their moves, and after them."""
+        sizes = self.shard_bytes
+        return QuotaRoom(self.usage, sizes, self.during.with_nodes(during, sizes), self.after.with_nodes(after, sizes))
 
-    def fits(self, node: int, shard: ShardId) -> bool:
-        """Return whether a replica fits into the node's own quota, and makes no node cross its hard limit."""
-        used_bytes = self._used_bytes[node] + self.shard_bytes.get(shard, 0)
-        if used_bytes > self._own_bytes[node]:
-            return False
-        return used_bytes <= hard_limit_of(self._quota_with(node, shard)) and not any(
-            hard_limit_of(self._own_bytes[node]) < self._used_bytes[peer] <= hard_limit_of(self._enforced_bytes[peer])
-            for peer in self._holders[shard]
+    def with_move(self, move: ReplicaMove) -> QuotaRoom:
+        shard, arrival = move.shard, ReplicaMove(move.shard, None, move.target)
+        during, after = self.during.nodes.get(shard, ()), self.after.nodes.get(shard, ())
+        return self.with_replicas({shard: arrival.applied_to(during)}, {shard: move.applied_to(after)})
+
+    def fits(self, node: int, shard: ShardId, *, is_rebuild: bool = False) -> bool:
+        """Return whether a replica fits into the node's own quota, and makes no node cross its hard limit.
+
+        The rebuild of a lost replica need only stay within the hard limit of the node's own quota. Redundancy matters
+        more than room to grow, and the lost node may have used the headroom too.
+        """
+        quota_of, during = self.usage.enforced_quota_bytes, self.during
+        own_bytes, sharing, peers = quota_of([node]), during.sharing(node), during.nodes.get(shard, ())
+        if (used_bytes := during.used_bytes.get(node, 0)) >= quota_of(sharing):
+            return False  # The node will report that it is full.
+        used_bytes += 0 if node in peers else self.shard_bytes.get(shard, 0)
+        if is_rebuild:
+            return used_bytes <= hard_limit_of(own_bytes)
+        return used_bytes <= min(own_bytes, hard_limit_of(quota_of(sharing.union(peers)))) and all(
+            during.used_bytes[peer] <= hard_limit_of(own_bytes) or self.is_overfilled(peer) for peer in peers
         )
 
-    def fits_for_repair(self, node: int, shard: ShardId) -> bool:
-        """Like `fits`, but the rebuild of a lost replica need only stay within the hard limit of the node's own quota.
-
-        Redundancy matters more than room to grow, and the lost node may have used the headroom too.
-        """
-        if shard not in self._degraded:
-            return self.fits(node, shard)
-        return self._used_bytes[node] + self.shard_bytes.get(shard, 0) <= hard_limit_of(self._own_bytes[node])
-
-    def is_overfilled(self, node: int, shards: Iterable[ShardId]) -> bool:
-        """Return whether replicas of these shards exceed the hard limit that the node enforces."""
-        if self._own_bytes[node] == _UNLIMITED_BYTES:
-            return False
-        return sum(self.shard_bytes.get(shard, 0) for shard in shards) > hard_limit_of(self._enforced_bytes[node])
-
-    def _quota_with(self, node: int, shard: ShardId) -> int:
-        """Return the quota that the node would enforce with a replica of the shard."""
-        return min([self._enforced_bytes[node], *(self._own_bytes[peer] for peer in self._holders[shard])])
+    def is_overfilled(self, node: int) -> bool:
+        """Return whether a node will exceed the hard limit that it enforces once the moves have finished."""
+        quota_bytes = self.usage.enforced_quota_bytes(self.after.sharing(node))
+        return self.after.used_bytes.get(node, 0) > hard_limit_of(quota_bytes)
 
 
 class Layout:
@@ -127,7 +135,9 @@ class Layout:
         available: Those of `nodes` that can also take new replicas now.
         in_leader_zone: Those of `nodes` that are in the zone for the leaders, if there is one.
         core: Those of `nodes` that are core nodes. It is empty in a cluster without data nodes.
-        room: The free space of the nodes. `plan_moves` deducts its moves from it.
+        room: The free space of the nodes before any planned move.
+        full: The nodes that report a full quota or disk.
+        lost: The nodes whose replicas are rebuilt elsewhere.
         without_quorum: The shards that cannot move now, because too many of their replicas are unreachable.
     """
 
@@ -137,12 +147,17 @@ class Layout:
         available: Collection[int],
         leader_zone: str = "",
         data_nodes: Collection[int] = (),
+        *,
         room: QuotaRoom | None = None,
+        full: Collection[int] = (),
+        lost: Collection[int] = (),
         without_quorum: Collection[ShardId] = (),
     ) -> None:
         """`labels` has an entry for each of `nodes`."""
         self.nodes = sorted(labels)
-        self.room = room or QuotaRoom({}, {})
+        self.room = room or QuotaRoom()
+        self.full = full
+        self.lost = lost
         self.without_quorum = without_quorum
         self.available = [node for node in self.nodes if node in available]
         hosts = {node: f"host {labels[node].host}" if labels[node].host else f"node {node}" for node in self.nodes}
@@ -257,7 +272,7 @@ def place_new_shards(layout: Layout, placement: Placement, shards: Iterable[Shar
         for node in nodes:
             partners[node] += nodes
         placed[shard] = tuple(sorted(nodes))
-    for move in _balance(layout, {**placed}, loads, zone_limit, layout.available):
+    for move in _balance(layout, _Draft({**placed}, loads, layout.room), zone_limit, layout.available, ()):
         placed[move.shard] = move.applied_to(placed[move.shard])
     return placed
 
@@ -274,85 +289,96 @@ def plan_moves(
         receivers: The nodes to which replicas may move merely for the sake of balance.
         fixed: The shards that must not move merely for the sake of balance.
     """
-    loads, zone_limit = _count_replicas(placement), layout.zone_limit(replica_count)
-    planned = {}
-    for shard, nodes in placement.items():
-        for move in _repair(layout, shard, nodes, loads, replica_count, zone_limit):
-            nodes = _record(move, nodes, loads)
-            layout.room.add_replica(move.target, shard)
-            yield move
-        planned[shard] = nodes
-    yield from _relieve_overfilled_nodes(layout, planned, loads, replica_count, zone_limit)
-    movable = {shard: nodes for shard, nodes in planned.items() if shard not in fixed}
-    yield from _balance(layout, movable, loads, zone_limit, [node for node in layout.available if node in receivers])
+    draft, zone_limit = _Draft({**placement}, _count_replicas(placement), layout.room), layout.zone_limit(replica_count)
+    # Rebuilds get the room first. The controller plans again after each move, and so does this loop.
+    for is_rebuild, shard in product((True, False), placement):
+        while move := _next_repair(layout, draft, shard, replica_count, zone_limit, is_rebuild):
+            yield draft.record(move, takes_room=shard not in layout.without_quorum)
+    yield from _relieve_overfilled_nodes(layout, draft, replica_count, zone_limit)
+    yield from _balance(layout, draft, zone_limit, [node for node in layout.available if node in receivers], fixed)
 
 
-def _repair(
-    layout: Layout, shard: ShardId, nodes: Sequence[int], loads: Counter[int], count: int, zone_limit: int
-) -> list[ReplicaMove]:
-    """Return the moves that give one shard the right number of replicas, on nodes that follow rules 1 to 3."""
-    if layout.is_valid(nodes, count, zone_limit):
-        return []
-    available = {node for node in layout.available if node in nodes or layout.room.fits_for_repair(node, shard)}
-    by_preference = sorted(layout.nodes, key=lambda node: (node not in available, loads[node], node))
-    candidates = [node for node in by_preference if node in nodes]
-    by_preference.sort(key=layout.avoided_nodes(nodes, count).__contains__)
-    candidates += [node for node in by_preference if node in available and node not in nodes]
-    chosen = layout.fill([], candidates, count, zone_limit)
-    leaders = [node for node in candidates if node in layout.in_leader_zone and node in available]
-    if leaders and layout.in_leader_zone.isdisjoint(chosen):
-        chosen = [*chosen[: count - 1], leaders[0]]
-    targets = [node for node in chosen if node not in nodes]
-    sources = sorted((node for node in nodes if node not in chosen), key=lambda node: node in layout.nodes)
-    moves = []
-    for target in targets:
-        # Replace the replica on the target's own host first, so that no step puts two replicas there.
-        source = min(sources, key=lambda node: layout.conflict([node], target, count + 1) is None, default=None)
-        sources = [node for node in sources if node != source]
-        moves.append(ReplicaMove(shard, source, target))
-    return moves + [ReplicaMove(shard, source, None) for source in sources[: max(0, len(nodes) - count)]]
+@dataclass(slots=True)
+class _Draft:
+    """The cluster after the moves that have been planned so far."""
+
+    placement: dict[ShardId, Sequence[int]]
+    loads: Counter[int]
+    """The number of replicas on each node."""
+    room: QuotaRoom
+
+    def record(self, move: ReplicaMove, *, takes_room: bool = True) -> ReplicaMove:
+        self.loads.subtract(self.placement[move.shard])
+        self.placement[move.shard] = move.applied_to(self.placement[move.shard])
+        self.loads.update(self.placement[move.shard])
+        self.room = self.room.with_move(move) if takes_room else self.room
+        return move
 
 
-def _relieve_overfilled_nodes(
-    layout: Layout, placement: dict[ShardId, Sequence[int]], loads: Counter[int], count: int, zone_limit: int
-) -> Iterator[ReplicaMove]:
+def _next_repair(
+    layout: Layout, draft: _Draft, shard: ShardId, count: int, zone_limit: int, is_rebuild: bool
+) -> ReplicaMove | None:
+    """Return a move toward the right number of replicas, on nodes that follow rules 1 to 3.
+
+    With `is_rebuild`, the move replaces a lost replica. Without it, the shard must have none.
+    """
+    nodes, loads = draft.placement[shard], draft.loads
+    if is_rebuild != any(node in layout.lost for node in nodes) or layout.is_valid(nodes, count, zone_limit):
+        return None
+    fits = partial(draft.room.fits, shard=shard, is_rebuild=is_rebuild)
+    kept = sorted({*nodes} & {*layout.nodes}, key=lambda node: (node not in layout.available, loads[node], node))
+    others = sorted(filterfalse(nodes.__contains__, layout.available), key=loads.__getitem__)
+    others.sort(key=layout.avoided_nodes(nodes, count).__contains__)
+    chosen = layout.fill([], chain(kept, filter(fits, others)), count, zone_limit)
+    if layout.in_leader_zone.isdisjoint(chosen):
+        in_zone = layout.in_leader_zone.intersection(layout.available)
+        leaders = [node for node in (*kept, *others) if node in in_zone and (node in nodes or fits(node))]
+        chosen = [*chosen[: count - 1], leaders[0]] if leaders else chosen
+    target = next((node for node in chosen if node not in nodes), None)
+    sources = [node for node in nodes if node not in chosen]
+    sources.sort(key=lambda node: (node not in layout.lost, node in layout.nodes))
+    if target is None:
+        return ReplicaMove(shard, sources[0], None) if len(nodes) > count else None
+    # Replace the replica on the target's own host first, so that no step puts two replicas there.
+    source = min(sources, key=lambda node: layout.conflict([node], target, count + 1) is None, default=None)
+    return ReplicaMove(shard, source, target)
+
+
+def _relieve_overfilled_nodes(layout: Layout, draft: _Draft, count: int, zone_limit: int) -> Iterator[ReplicaMove]:
     """Yield the moves that bring the nodes back within their hard limits, the largest replica of a node first.
 
     A check before a move is not enough, because it uses the last reported sizes, and shards grow during the move.
     Beyond the hard limit, a node's shards refuse even the work that would free space.
     """
-    room = layout.room
-    # An available node has not reported a full quota, so only an outdated size can make it seem overfilled.
-    for source in sorted({*layout.nodes} - {*layout.available}):
-        held = {shard for shard, nodes in placement.items() if source in nodes and room.shard_bytes.get(shard)}
+    placement, shard_bytes = draft.placement, draft.room.shard_bytes
+    # If a node has not reported a full quota, only an outdated size can make it seem overfilled.
+    for source in filter(layout.full.__contains__, layout.nodes):
+        held = {shard for shard, nodes in placement.items() if source in nodes and shard_bytes.get(shard)}
         movable = held.difference(layout.without_quorum)
-        for shard in sorted(movable, key=lambda shard: (-room.shard_bytes[shard], shard)):
-            if not room.is_overfilled(source, held):
+        for shard in sorted(movable, key=lambda shard: (-shard_bytes[shard], shard)):
+            if not draft.room.is_overfilled(source):
                 break
             others = {*placement[shard]} - {source}
-            targets = [node for node in layout.available if node not in others and room.fits(node, shard)]
-            targets.sort(key=loads.__getitem__)
+            targets = [node for node in layout.available if node not in others and draft.room.fits(node, shard)]
+            targets.sort(key=draft.loads.__getitem__)
             targets.sort(key=layout.avoided_nodes(others, count).__contains__)
             if layout.in_leader_zone.isdisjoint(others):
                 targets.sort(key=lambda node: node not in layout.in_leader_zone)
             target = next((node for node in targets if layout.conflict(others, node, zone_limit) is None), None)
             if target is not None:
-                move = ReplicaMove(shard, source, target)
-                placement[shard] = _record(move, placement[shard], loads)
-                room.add_replica(target, shard)
-                held.remove(shard)
-                yield move
+                yield draft.record(ReplicaMove(shard, source, target))
 
 
 def _balance(
-    layout: Layout, movable: dict[ShardId, Sequence[int]], loads: Counter[int], zone_limit: int, targets: Sequence[int]
+    layout: Layout, draft: _Draft, zone_limit: int, targets: Sequence[int], fixed: Collection[ShardId]
 ) -> Iterator[ReplicaMove]:
     """Yield moves from fuller to emptier nodes. Each lowers the sum of the squared loads, so they come to an end."""
+    placement, loads = draft.placement, draft.loads
     fits: dict[tuple[Sequence[int], int, int], bool] = {}  # Many shards have the same nodes.
-    order = {shard: position for position, shard in enumerate(movable)}
+    order = {shard: position for position, shard in enumerate(placement)}
     held: defaultdict[int | None, set[ShardId]] = defaultdict(set)
-    for shard, nodes in movable.items():
-        for node in nodes:
+    for shard in filterfalse(fixed.__contains__, placement):
+        for node in placement[shard]:
             held[node].add(shard)
 
     excluded_by_source: dict[int | None, frozenset[int]] = {}
@@ -364,7 +390,7 @@ def _balance(
     def excluded_targets(source: int) -> frozenset[int]:
         """Return the nodes whose zone can take none of the source's replicas."""
         if source not in excluded_by_source:
-            distinct = {excluded_by(source, *movable[shard]) for shard in held[source]}
+            distinct = {excluded_by(source, *placement[shard]) for shard in held[source]}
             excluded_by_source[source] = frozenset(targets).intersection(*distinct)
         return excluded_by_source[source]
 
@@ -372,19 +398,18 @@ def _balance(
         for source, target in _uneven_pairs(layout.nodes, targets, loads, excluded_targets):
             shards = sorted(held[source] - held[target], key=order.__getitem__)
             if core_gain := (target in layout.core) - (source in layout.core):
-                shards.sort(key=lambda shard: core_gain * len(layout.core.intersection(movable[shard])))
+                shards.sort(key=lambda shard: core_gain * len(layout.core.intersection(placement[shard])))
             for shard in shards:
-                key = tuple(movable[shard]), source, target
+                key = tuple(placement[shard]), source, target
                 if key not in fits:
-                    fits[key] = layout.move_conflict(movable[shard], source, target, zone_limit) is None
-                if fits[key] and layout.room.fits(target, shard):
+                    fits[key] = layout.move_conflict(placement[shard], source, target, zone_limit) is None
+                if fits[key] and draft.room.fits(target, shard):
                     return ReplicaMove(shard, source, target)
         return None
 
     while (move := find_move()) is not None:
-        movable[move.shard] = _record(move, movable[move.shard], loads)
-        layout.room.add_replica(move.target, move.shard)
-        for changed in (move.source, *movable[move.shard]):
+        draft.record(move)
+        for changed in (move.source, *placement[move.shard]):
             excluded_by_source.pop(changed, None)
         held[move.source].remove(move.shard)
         held[move.target].add(move.shard)
@@ -410,14 +435,6 @@ def _uneven_pairs(
             if candidates := targets_by_load.get(loads[source] - difference):
                 for target in filterfalse(excluded(source).__contains__, candidates):
                     yield source, target
-
-
-def _record(move: ReplicaMove, nodes: Sequence[int], loads: Counter[int]) -> tuple[int, ...]:
-    """Update `loads` for a move, and return the shard's new nodes."""
-    moved = move.applied_to(nodes)
-    loads.subtract(nodes)
-    loads.update(moved)
-    return moved
 
 
 def _count_replicas(placement: Placement) -> Counter[int]:

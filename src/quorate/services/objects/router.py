@@ -51,6 +51,7 @@ from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.eventual.coordinator import Coordinator
 from quorate.services.objects.eventual.peers import MESSAGE_PREFIX
 from quorate.services.objects.execution.background import BackgroundTasks
+from quorate.services.objects.execution.quota import NodeQuota
 from quorate.services.objects.execution.result import (
     MAYBE_EXECUTED,
     STRONG_READ,
@@ -156,6 +157,7 @@ class ObjectsRouter:
             self.client,
             self.schemas,
             self._activities,
+            NodeQuota(config.quota, host.replicas),
             self._detach,
         )
         self.newer_code: Final = NewerCodeClient(host, self._messenger, self._worker, self.schemas)
@@ -166,13 +168,13 @@ class ObjectsRouter:
         self.lister: Final = KeyLister(self.locator, self.client)
         self.task_manager: Final = TaskManager(self.locator, self.client, self.lister)
         self.watches: Final = WatchHub(self.locator, self.client, self._reads, config.scheduler, self._tasks)
-        self.eventual: Final = Coordinator(host, config, self._worker)
+        self.eventual: Final = Coordinator(host, config, self._worker, self._context.quota)
         self.local_state: Final = self.eventual.table
         self.editor: Final = ObjectEditor(self.client, self.lister, self._worker, self.eventual, self.find_catalogue)
         self._unreadable: Final = UnreadableObjects(self.editor, self._worker, self._tasks)
         self._worker.on_unreadable = self._unreadable.add
         self._worker.on_crashed = self._unreadable.suspect
-        config.quota.measure = self._used_bytes
+        config.quota.measure = self._measure
         config.quota.measure_shards = self._shard_bytes
         config.quota.repack = self._repack
         self._register_handlers()
@@ -454,38 +456,19 @@ class ObjectsRouter:
         self.locator.tick(now_ms)
         self._forwarder.tick(now_ms)
         self._handed_work.tick(now_ms)
-        used_bytes = {shard_id: shard.quota.used_bytes() for shard_id, shard in self.shards.items()}
-        total_bytes = sum(used_bytes.values()) + self.local_state.used_bytes
-        self._context.config.quota.multi_shard_bytes = total_bytes if len(used_bytes) > 1 else 0
-        full_peers = self.eventual.full_peers = self._full_peers()
-        self.eventual.shards_bytes = total_bytes - self.local_state.used_bytes
-        for shard_id, shard in self.shards.items():
-            shard.quota.shard_count = len(self.shards)
-            shard.quota.other_shards_bytes = total_bytes - used_bytes[shard_id]
-            shard.quota.full_replica_bytes = max(
-                [used for peer, used in full_peers.items() if peer in self._context.host.replicas(shard_id)], default=0
-            )
+        self._measure()
         self.eventual.tick(now_ms)
-
-    def _full_peers(self) -> dict[NodeId, int]:
-        """Return the usage of the peers at their quota, except those whose shards are all on this node too.
-
-        This node's own usage covers the latter, and is more recent than their reports.
-        """
-        host = self._context.host
-        return {
-            peer: used_bytes
-            for peer, used_bytes in self._context.config.quota.peer_bytes.items()
-            if used_bytes >= self._context.config.quota.limit_bytes
-            and any(peer in host.replicas(shard) for shard in self.locator.map.groups if shard not in self.shards)
-        }
 
     async def _repack(self) -> None:
         for shard in [*self.shards.values()]:
             await self._context.config.scheduler.run(shard.store.repack(), Priority.BACKGROUND)
 
-    def _used_bytes(self) -> int:
-        return sum([shard.quota.used_bytes() for shard in self.shards.values()]) + self.local_state.used_bytes
+    def _measure(self) -> int:
+        """Return the node's usage, and let admission work with the same figures."""
+        node, host = self._context.quota, self._context.host
+        shard_bytes = {shard_id: shard.quota.used_bytes() for shard_id, shard in self.shards.items()}
+        node.refresh(shard_bytes, self.local_state.used_bytes, self.locator.map.groups, host.is_connected)
+        return node.shards_bytes + node.eventual_bytes
 
     def _shard_bytes(self) -> dict[ShardId, int]:
         used_bytes = {shard_id: shard.quota.used_bytes() for shard_id, shard in self.shards.items()}

@@ -24,7 +24,7 @@ from quorate.services.objects.execution.background import BackgroundTasks
 from quorate.services.objects.execution.call_queues import CallQueues, QueuedCall
 from quorate.services.objects.execution.commits import COMMIT_FLOW, FutureWaiter, Outcome, Waiter, submit_commit
 from quorate.services.objects.execution.deletion import delete_object
-from quorate.services.objects.execution.quota import Purpose, Quota, opaque_key_bytes
+from quorate.services.objects.execution.quota import NodeQuota, Purpose, Quota, opaque_key_bytes
 from quorate.services.objects.execution.read_gate import ReadGate
 from quorate.services.objects.execution.read_only_calls import ReadOnlyCalls
 from quorate.services.objects.execution.result import (
@@ -78,6 +78,7 @@ class ShardContext:
     client: ShardClient
     schemas: SchemaRegistrar
     activities: ActivityRunner
+    quota: NodeQuota
     detach: Callable[[ShardFrontend], None]
     """Removes a stopping replica from the router."""
 
@@ -92,7 +93,7 @@ class ShardFrontend:
         self.context: Final = context
         worker = context.worker
         self.speculative: Final = SpeculativeState(store)
-        self.quota: Final = Quota(store, context.config.quota, group.wall_ms)
+        self.quota: Final = Quota(store, context.quota, group.wall_ms)
         self.call_queues: Final = CallQueues(store, group, worker, self.speculative, self.quota)
         self.read_gate: Final = ReadGate(shard_id, group, lambda: context.locator.map.version)
         self.read_only_calls: Final = ReadOnlyCalls(store, group, worker, self.read_gate)

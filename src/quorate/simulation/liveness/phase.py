@@ -19,7 +19,7 @@ from types import MappingProxyType
 from typing import Final
 
 from quorate.node.config.protocols import CLUSTER_GROUP
-from quorate.node.sharding.operations import SHARDED_SERVICE
+from quorate.services.sharded import SHARDED_SERVICE
 from quorate.simulation.harness.cluster import node_host
 from quorate.simulation.harness.operator import members_of
 from quorate.simulation.harness.probe import Probe

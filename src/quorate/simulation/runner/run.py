@@ -37,8 +37,7 @@ from quorate.consensus.registry import PROTOCOLS
 from quorate.node.config.config import MAX_CORE_NODES, StorageConfig
 from quorate.node.config.protocols import CLUSTER_GROUP, format_protocols, parse_protocols, quorum_sizes
 from quorate.node.groups.replica_factory import resolve_protocol
-from quorate.node.sharding.operations import SHARDED_SERVICE
-from quorate.services.sharded import AnyService, ShardedService
+from quorate.services.sharded import SHARDED_SERVICE, AnyService, ShardedService
 from quorate.simulation.faults import FAULTS, FaultContext
 from quorate.simulation.faults.agents import AgentFaults
 from quorate.simulation.faults.crashes import Rollout

@@ -169,7 +169,7 @@ def test_index_from_a_conflicting_log_does_not_make_the_other_nodes_unready() ->
     cluster.sleep(1)
     for _ in range(int(GRACE_S + 2) * 2):
         for node in 0, 1:
-            cluster.nodes.nodes[node].peer_status.on_applied_indexes(2, "", AppliedIndexes({SERVICE_GROUP: 1_000}))
+            cluster.nodes.nodes[node].peer_reports.on_report(2, "", AppliedIndexes({SERVICE_GROUP: 1_000}))
         assert watch(cluster, 0.5) == {()}
     cluster.wait_until(lambda: cluster.shard(0).group.describe().asleep)
 

@@ -17,13 +17,13 @@ from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.groups.catalog import HostedService
 from quorate.node.leaders import policy
 from quorate.node.membership.reconciler import MembershipReconciler
-from quorate.node.sharding.operations import SHARDED_SERVICE, ShardOperations
+from quorate.node.sharding.operations import ShardOperations
 from quorate.services.cluster_admin import ClusterChangeError
 from quorate.services.membership.commands import Add, CreateGroup, FinishSlotMove, Remove, SetReplicas
 from quorate.services.membership.directory import ReplicaSet
 from quorate.services.membership.sharding import replica_sets
 from quorate.services.membership.store import ClusterStore
-from quorate.services.sharded import ShardedService
+from quorate.services.sharded import SHARDED_SERVICE, ShardedService
 from quorate.simulation.harness.cluster import node_host
 from tests.support.node.multi_group_cluster import MultiGroupCluster
 from tests.support.node.sharded_service import RecordingRouter, ShardJournal

@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.node.sharding import decisions
-from quorate.node.sharding.decisions import MAX_CONCURRENT_MOVES, NodeHealth
+from quorate.node.sharding.decisions import MAX_CONCURRENT_MOVES, Move, Reshard
 from quorate.node.sharding.description import describe_placement
 from quorate.services.membership.commands import (
     Add,
     CreateGroup,
     Drain,
     DropGroup,
-    FinishSlotMove,
-    InvalidChangeError,
     JoinDataNode,
     MarkBalanced,
     NodeLabels,
@@ -24,46 +21,21 @@ from quorate.services.membership.commands import (
     Resync,
     SetLabels,
     SetLeaderZone,
-    StartReshard,
     UpdateAddresses,
 )
-from quorate.services.membership.directory import GroupRecord
-from quorate.services.membership.placement import PlacementError
 from quorate.services.membership.safety_check import assess_change
 from quorate.services.membership.sharding import STALE_PLAN
 from quorate.services.membership.store import ClusterStore
-from tests.support.membership_store import MembershipHarness, address, incarnation_of
+from tests.support.membership_store import address, incarnation_of
+from tests.support.shard_planning import HEALTHY, RefusedError, Sharded, View
 
-HEALTHY = NodeHealth(frozenset(range(10)))
 ONE_SMALL_QUOTA = dict.fromkeys(range(2, 7), 1000) | {1: 100}
 
 
-class Sharded(MembershipHarness):
-    def __init__(self, voters: int, placements: dict[int, tuple[int, ...]] | None = None) -> None:
-        super().__init__(voters, [GroupRecord(0, "cluster", "raft"), GroupRecord(1, "objects", "raft")])
-        if placements is not None:
-            self.apply_ok(StartReshard(0, 1, "objects", len(placements), len(placements[0]), placements))
-            self.finish()
-
-    def plan(self, shards: int) -> StartReshard:
-        return decisions.plan_reshard(self.store, HEALTHY, "objects", shards, None)
-
-    def finish(self) -> None:
-        """Finish all slot moves and replica moves."""
-        while self.store.shard_map is not None and (move := self.store.shard_map.next_move()) is not None:
-            self.apply_ok(FinishSlotMove(move))
-            assert not self.apply(FinishSlotMove(move)).changed
-        for report in filter(None, map(self.store.progress_report, self.store.groups)):
-            self.apply_ok(report)
-
-    def nodes(self) -> list[tuple[int, ...]]:
-        return [tuple(nodes) for nodes in decisions.current_placement(self.store).values()]
-
-
-def settle(cluster: Sharded, health: NodeHealth) -> list[tuple[int, ...]]:
+def settle(cluster: Sharded, health: View) -> list[tuple[int, ...]]:
     """Run the automatic moves to their end, and return the nodes of each shard."""
     for _ in range(3):
-        while command := decisions.next_automatic_command(cluster.store, health):
+        while command := cluster.command(health):
             cluster.apply_ok(command)
         cluster.finish()
     return cluster.nodes()
@@ -71,15 +43,15 @@ def settle(cluster: Sharded, health: NodeHealth) -> list[tuple[int, ...]]:
 
 def test_reshard_grows_and_shrinks_one_at_a_time() -> None:
     cluster = Sharded(5)
-    stale = cluster.plan(2)
-    cluster.apply_ok(cluster.plan(4))
+    stale = cluster.reshard(2)
+    cluster.apply_ok(cluster.reshard(4))
     assert "to 4 shards is already in progress" in cluster.apply_rejected(stale)
-    with pytest.raises(InvalidChangeError, match="quorate shard list"):
-        cluster.plan(8)
+    with pytest.raises(RefusedError, match="quorate shard list"):
+        cluster.reshard(8)
     cluster.finish()
     assert cluster.apply_rejected(stale) == STALE_PLAN
     for count, shards in ((2, [0, 1]), (3, [0, 1, 4])):
-        cluster.apply_ok(cluster.plan(count))
+        cluster.apply_ok(cluster.reshard(count))
         cluster.finish()
         assert [shard.shard for shard in describe_placement(cluster.store, 1).shards] == shards
         assert len(cluster.store.groups) == count + 1
@@ -98,12 +70,12 @@ def test_leader_zone_of_the_other_services_outlasts_the_sharded_service() -> Non
 
 def test_shards_of_a_small_cluster_gain_replicas_as_it_grows() -> None:
     cluster = Sharded(1)
-    cluster.apply_ok(cluster.plan(2))
+    cluster.apply_ok(cluster.reshard(2))
     cluster.apply_ok(Add(0, 2, address(2), auto_promote=True))
     cluster.bind_incarnation(2)
     cluster.finish()
     cluster.apply_automatic_command()
-    while (command := decisions.next_automatic_command(cluster.store, HEALTHY)) is not None:
+    while (command := cluster.command(HEALTHY)) is not None:
         cluster.apply_ok(command)
     assert cluster.nodes() == [(1, 2)] * 2
 
@@ -113,20 +85,20 @@ def test_shards_of_a_small_cluster_gain_replicas_as_it_grows() -> None:
     [
         (HEALTHY._replace(full=frozenset([4])), "node 4, which is full"),
         (HEALTHY._replace(quota_bytes={4: 99}, shard_bytes={0: 100}), "node 4, which has no room"),
-        (NodeHealth(frozenset([1, 2, 3])), "node 4, which cannot be reached"),
-        (NodeHealth(frozenset([1, 4, 5])), "shard 0 needs a quorum"),
+        (View(frozenset([1, 2, 3])), "node 4, which cannot be reached"),
+        (View(frozenset([1, 4, 5])), "shard 0 needs a quorum"),
     ],
 )
-def test_unsafe_move_is_refused(health: NodeHealth, message: str) -> None:
-    with pytest.raises(PlacementError, match=message):
-        decisions.plan_requested_move(Sharded(5, {0: (1, 2, 3)}).store, health, 0, 1, 4)
+def test_unsafe_move_is_refused(health: View, message: str) -> None:
+    with pytest.raises(RefusedError, match=message):
+        Sharded(5, {0: (1, 2, 3)}).command(health, Move(0, 1, 4))
 
 
 def test_drain_moves_few_replicas_at_a_time_and_avoids_full_nodes() -> None:
     cluster = Sharded(5, dict.fromkeys(range(4), (1, 2, 3)))
     assert "must be drained first" in cluster.apply_rejected(Remove(0, 1))
     cluster.apply_ok(Drain(1))
-    while command := decisions.next_automatic_command(cluster.store, HEALTHY._replace(full=frozenset([4]))):
+    while command := cluster.command(HEALTHY._replace(full=frozenset([4]))):
         cluster.apply_ok(command)
     assert cluster.nodes() == [(2, 3, 5)] * MAX_CONCURRENT_MOVES + [(1, 2, 3)] * (4 - MAX_CONCURRENT_MOVES)
 
@@ -136,19 +108,19 @@ def test_automatic_moves_fit_into_the_quota_of_their_target(is_draining: bool) -
     cluster = Sharded(4, dict.fromkeys(range(4), (1, 2, 3)))
     quota_bytes = dict.fromkeys(range(1, 5), 100)
     health = HEALTHY._replace(quota_bytes=quota_bytes, shard_bytes={0: 101, 1: 60, 2: 60, 3: 30})
-    with pytest.raises(PlacementError, match="node 4 has no room"):
-        decisions.check_drain(cluster.store, health, 1)
+    with pytest.raises(RefusedError, match="node 4 has no room"):
+        cluster.command(health, Drain(1))
     cluster.apply_ok(Drain(1) if is_draining else Rebalance())
-    assert decisions.next_automatic_command(cluster.store, HEALTHY._replace(is_awaiting_reports=True)) is None
+    assert cluster.command(HEALTHY._replace(awaited=frozenset([4]))) is None
     assert [4 in nodes for nodes in settle(cluster, health)] == [False, True, False, True]
 
 
 def test_only_the_replicas_of_a_lost_node_may_use_the_headroom() -> None:
     cluster = Sharded(4, dict.fromkeys(range(2), (1, 2, 3)))
     health = HEALTHY._replace(quota_bytes={4: 100}, shard_bytes={0: 51, 1: 51})
-    with pytest.raises(PlacementError, match="node 4 has no room"):
-        decisions.check_drain(cluster.store, health, 1)
-    assert decisions.shards_to_repair(cluster.store, health._replace(lost=frozenset([1]))) == {0, 1}
+    with pytest.raises(RefusedError, match="node 4 has no room"):
+        cluster.command(health, Drain(1))
+    assert {move.shard for move in cluster.plan(health._replace(lost=frozenset([1]))).moves} == {0, 1}
 
 
 @pytest.mark.parametrize(
@@ -174,7 +146,7 @@ def test_node_beyond_its_hard_limit_gives_up_replicas(
 
 def test_replica_without_a_quorum_does_not_keep_a_node_overfilled() -> None:
     cluster = Sharded(6, {0: (1, 5, 6), 1: (1, 2, 3)})
-    health = NodeHealth(frozenset([1, 2, 3, 4]), frozenset([1]), quota_bytes={1: 100}, shard_bytes={0: 70, 1: 50})
+    health = View(frozenset([1, 2, 3, 4]), frozenset([1]), quota_bytes={1: 100}, shard_bytes={0: 70, 1: 50})
     assert settle(cluster, health) == [(1, 5, 6), (2, 3, 4)]
 
 
@@ -190,10 +162,10 @@ def test_replica_must_fit_into_the_smallest_quota_among_the_peers_of_its_target(
 ) -> None:
     cluster = Sharded(6, dict(enumerate(placements)))
     health = HEALTHY._replace(quota_bytes=ONE_SMALL_QUOTA, shard_bytes=dict(enumerate(shard_bytes)))
-    with pytest.raises(PlacementError, match="node 4, which has no room"):
-        decisions.plan_requested_move(cluster.store, health, 0, 2, 4)
+    with pytest.raises(RefusedError, match="node 4, which has no room"):
+        cluster.command(health, Move(0, 2, 4))
     cluster.apply_ok(Drain(1))  # The quota of a node that is being drained is no obstacle.
-    assert decisions.plan_requested_move(cluster.store, health, 0, 2, 4)
+    assert cluster.command(health, Move(0, 2, 4))
 
 
 @pytest.mark.parametrize(("large_shard_bytes", "gets_replicas"), [(90, True), (500, False)])
@@ -210,7 +182,7 @@ def test_usage_of_a_leaving_node_does_not_keep_its_replicas_from_smaller_nodes()
     cluster = Sharded(7, {0: (1, 2, 3), 1: (1, 4, 5)})
     quota_bytes = dict.fromkeys(range(1, 6), 1000) | {6: 500, 7: 500}
     health = HEALTHY._replace(quota_bytes=quota_bytes, shard_bytes={0: 300, 1: 300}, full=frozenset([2, 3, 4, 5]))
-    decisions.check_drain(cluster.store, health, 1)
+    cluster.command(health, Drain(1))
     assert settle(cluster, health._replace(lost=frozenset([1]))) == [(2, 3, 6), (4, 5, 7)]
 
 
@@ -222,9 +194,9 @@ def test_small_quota_of_a_surviving_replica_does_not_prevent_a_rebuild() -> None
 def test_move_of_a_surviving_replica_is_not_exempt_like_a_rebuild() -> None:
     cluster = Sharded(5, {0: (2, 3, 4), 1: (2, 3, 5)})
     health = HEALTHY._replace(lost=frozenset([4]), quota_bytes=ONE_SMALL_QUOTA, shard_bytes={0: 10, 1: 500})
-    with pytest.raises(PlacementError, match="node 1, which has no room"):
-        decisions.plan_requested_move(cluster.store, health, 0, 3, 1)
-    decisions.plan_requested_move(cluster.store, health, 0, 4, 1)
+    with pytest.raises(RefusedError, match="node 1, which has no room"):
+        cluster.command(health, Move(0, 3, 1))
+    cluster.command(health, Move(0, 4, 1))
 
 
 def test_drain_is_checked_with_the_targets_that_the_controller_will_choose() -> None:
@@ -232,14 +204,14 @@ def test_drain_is_checked_with_the_targets_that_the_controller_will_choose() -> 
     health = HEALTHY._replace(
         quota_bytes={1: 1000, 2: 500, 3: 2000, 4: 500, 5: 500}, shard_bytes={0: 150, 1: 240, 2: 80, 3: 100}
     )
-    decisions.check_drain(cluster.store, health, 2)
+    cluster.command(health, Drain(2))
     cluster.apply_ok(Drain(2))
     assert not any(2 in nodes for nodes in settle(cluster, health))
 
 
 def test_postponed_move_of_a_shard_without_a_quorum_does_not_prevent_a_rebuild() -> None:
     cluster = Sharded(6, {0: (1, 2, 3), 1: (2, 4, 5)})
-    health = NodeHealth(frozenset([1, 4, 5, 6]), full=frozenset([4, 5]), lost=frozenset([2, 3]))
+    health = View(frozenset([1, 4, 5, 6]), full=frozenset([4, 5]), lost=frozenset([2, 3]))
     health = health._replace(quota_bytes=ONE_SMALL_QUOTA, shard_bytes={0: 10, 1: 500})
     assert settle(cluster, health) == [(1, 2, 3), (4, 5, 6)]
 
@@ -248,7 +220,7 @@ def test_full_node_can_be_drained_onto_a_node_with_a_larger_quota() -> None:
     cluster = Sharded(4, dict.fromkeys(range(2), (1, 2, 3)))
     quota_bytes = dict.fromkeys(range(1, 4), 1000) | {4: 8000}
     health = HEALTHY._replace(quota_bytes=quota_bytes, shard_bytes={0: 510, 1: 510}, full=frozenset([1, 2, 3]))
-    decisions.check_drain(cluster.store, health, 1)
+    cluster.command(health, Drain(1))
     cluster.apply_ok(Drain(1))
     assert settle(cluster, health) == [(2, 3, 4)] * 2
 
@@ -274,10 +246,65 @@ def test_overfilled_node_gives_up_its_replica_even_in_the_leader_zone(zone_of_no
     health = HEALTHY._replace(quota_bytes={1: 100}, shard_bytes={0: 70, 1: 50})
     for full in ([1], []):  # The replica does not return once the node has stopped reporting a full quota.
         cluster.apply_ok(MarkBalanced(cluster.store.sharding.version, (1, 2, 3, 4, 5)))
-        while command := decisions.next_automatic_command(cluster.store, health._replace(full=frozenset(full))):
+        while command := cluster.command(health._replace(full=frozenset(full))):
             cluster.apply_ok(command)
         cluster.finish()
         assert cluster.nodes() == [(2, 3, target), (1, 2, 3)]
+
+
+def test_running_move_counts_against_its_target() -> None:
+    cluster = Sharded(4, dict.fromkeys(range(2), (1, 2, 3)))
+    health = HEALTHY._replace(quota_bytes={4: 100}, shard_bytes={0: 55, 1: 55})
+    cluster.apply_ok(cluster.command(health, Move(0, 1, 4)))
+    with pytest.raises(RefusedError, match="node 4, which has no room"):
+        cluster.command(health, Move(1, 1, 4))
+
+
+def test_drain_does_not_count_on_a_target_that_an_earlier_move_fills() -> None:
+    cluster = Sharded(4, dict.fromkeys(range(2), (1, 2, 3)))
+    health = HEALTHY._replace(quota_bytes={2: 100, 4: 1000}, shard_bytes={0: 100, 1: 1}, full=frozenset([1, 2, 3]))
+    with pytest.raises(RefusedError, match=r"shard 1 .*node 4 has no room"):
+        cluster.command(health, Drain(1))
+
+
+def test_rebuild_gets_the_room_before_a_drain() -> None:
+    cluster = Sharded(6, {0: (1, 2, 3), 1: (2, 3, 4)})
+    cluster.apply_ok(Drain(1))
+    health = HEALTHY._replace(
+        lost=frozenset([4]), full=frozenset([6]), quota_bytes={5: 100}, shard_bytes={0: 60, 1: 60}
+    )
+    assert settle(cluster, health) == [(1, 2, 3), (2, 3, 5)]
+
+
+def test_drain_of_a_surviving_replica_is_not_exempt_like_a_rebuild() -> None:
+    cluster = Sharded(5, {0: (1, 2, 3)})
+    health = HEALTHY._replace(lost=frozenset([2]), quota_bytes={4: 100, 5: 100}, shard_bytes={0: 110})
+    with pytest.raises(RefusedError, match="node 5 has no room"):
+        cluster.command(health, Drain(1))
+    assert settle(cluster, health) == [(1, 3, 4)]
+
+
+def test_move_does_not_overfill_a_node_that_a_running_move_relieves() -> None:
+    cluster = Sharded(7, {0: (1, 2, 3), 1: (2, 4, 5), 2: (2, 4, 5)})
+    health = HEALTHY._replace(quota_bytes={1: 100, 7: 100}, shard_bytes={0: 10, 1: 10, 2: 500})
+    cluster.apply_ok(cluster.command(health, Move(0, 2, 6)))
+    cluster.apply_ok(Drain(4))
+    cluster.apply_ok(Drain(5))
+    with pytest.raises(RefusedError, match="node 7, which has no room"):
+        cluster.command(health, Move(1, 4, 7))
+
+
+def test_quota_of_an_unreachable_node_limits_the_moves_of_its_shard() -> None:
+    cluster = Sharded(6, {0: (1, 2, 3), 1: (4, 5, 6)})
+    health = View(frozenset(range(2, 7)), quota_bytes=ONE_SMALL_QUOTA, shard_bytes={0: 10, 1: 500})
+    with pytest.raises(RefusedError, match="node 4, which has no room"):
+        cluster.command(health, Move(0, 2, 4))
+    assert cluster.command(health._replace(lost=frozenset([1])), Move(0, 2, 4))
+
+
+def test_unreachable_node_keeps_its_replicas_although_it_was_full() -> None:
+    health = View(frozenset([2, 3, 4]), full=frozenset([1]), quota_bytes={1: 100}, shard_bytes={0: 70, 1: 50})
+    assert settle(Sharded(4, dict.fromkeys(range(2), (1, 2, 3))), health) == [(1, 2, 3)] * 2
 
 
 def test_shard_without_a_quorum_blocks_only_the_changes_that_affect_it() -> None:
@@ -311,7 +338,7 @@ def test_stuck_move_is_reverted_although_another_replica_is_being_replaced() -> 
     swap = cluster.store.next_automatic_command()
     assert swap is not None and cluster.apply_ok(swap) and cluster.nodes() == [(1, 4, 5)]
 
-    command = decisions.next_automatic_command(cluster.store, NodeHealth(frozenset({1, 2, 5}), stuck=frozenset({4})))
+    command = cluster.command(View(frozenset({1, 2, 5}), stuck=frozenset({4})))
 
     assert command is not None and cluster.apply_ok(command) and cluster.nodes() == [(1, 2, 5)]
 
@@ -349,16 +376,16 @@ def test_cluster_has_up_to_100_nodes_of_which_only_core_nodes_vote() -> None:
 
 
 def test_large_cluster_moves_replicas_in_parallel_although_a_data_node_is_down() -> None:
-    cluster, health = with_data_nodes(15, 20), NodeHealth(frozenset(range(15)), stuck=frozenset([15]))
-    while command := decisions.next_automatic_command(cluster.store, health):
+    cluster, health = with_data_nodes(15, 20), View(frozenset(range(15)), stuck=frozenset([15]))
+    while command := cluster.command(health):
         cluster.apply_ok(command)
     assert sum(nodes != (1, 2, 3) for nodes in cluster.nodes()) == 5
 
 
 def test_node_receives_few_replicas_at_a_time() -> None:
-    cluster, health = with_data_nodes(15, 20), NodeHealth(frozenset(range(16)), full=frozenset(range(5, 16)))
+    cluster, health = with_data_nodes(15, 20), View(frozenset(range(16)), full=frozenset(range(5, 16)))
     cluster.apply_ok(Drain(1))
-    while command := decisions.next_automatic_command(cluster.store, health):
+    while command := cluster.command(health):
         cluster.apply_ok(command)
     assert sum(4 in nodes for nodes in cluster.nodes()) == MAX_CONCURRENT_MOVES
 
@@ -376,11 +403,11 @@ def test_no_membership_change_waits_for_a_data_node_that_lost_its_disk() -> None
 
 @pytest.mark.parametrize("initial_shards", [1, 20])
 def test_shards_of_a_large_cluster_do_not_depend_on_the_core_nodes(initial_shards: int) -> None:
-    cluster, health = with_data_nodes(15, initial_shards), NodeHealth(frozenset(range(16)))
-    for change in (decisions.plan_reshard(cluster.store, health, "objects", 20, None), Drain(15)):
+    cluster, health = with_data_nodes(15, initial_shards), View(frozenset(range(16)))
+    for change in (cluster.command(health, Reshard(20)), Drain(15)):
         cluster.apply_ok(change)
         cluster.finish()
-        while command := decisions.next_automatic_command(cluster.store, health):
+        while command := cluster.command(health):
             cluster.apply_ok(command)
             cluster.finish()
         assert max(len({1, 2, 3}.intersection(nodes)) for nodes in cluster.nodes()[1:]) == 1

@@ -8,7 +8,7 @@ import pytest
 from quorate.objects.protocol.messages import Catalogue, TaskSpec
 from quorate.objects.protocol.task_info import redact_url
 from quorate.services.common.quota import StorageQuota
-from quorate.services.objects.execution.quota import Quota
+from quorate.services.objects.execution.quota import NodeQuota, Quota
 from quorate.services.objects.store.commands import (
     AttemptFailure,
     CancelTask,
@@ -49,7 +49,7 @@ def test_dead_letter_survives_a_snapshot_and_uses_the_quota_but_cannot_run() -> 
     loader.finish()
     assert store.tasks.find(TASK_ID.encode()) == original.tasks.find(TASK_ID.encode()) is not None
     assert (store.stats()["dead_letters"], store.tasks.has_active(), store.tasks.due(100, 10)) == (1, False, [])
-    assert Quota(store, StorageQuota(1), lambda: 0).is_exhausted()
+    assert Quota(store, NodeQuota(StorageQuota(1), lambda shard: ()), lambda: 0).is_exhausted()
     assert isinstance(apply(store, Commit((), completed_tasks=(TASK_ID,))), Aborted)
 
 

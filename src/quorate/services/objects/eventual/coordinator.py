@@ -56,6 +56,7 @@ from quorate.services.objects.eventual.table import ObjectTable
 from quorate.services.objects.eventual.transfer import LogFullError, Transfer
 from quorate.services.objects.eventual.writer import Writer
 from quorate.services.objects.execution.background import BackgroundTasks
+from quorate.services.objects.execution.quota import NodeQuota
 from quorate.services.objects.execution.result import OVER_QUOTA
 from quorate.services.objects.store.commands import object_key, object_slot
 from quorate.services.objects.workers.client import WorkerClient
@@ -74,14 +75,10 @@ has noticed a partition, so that it does not forward a write to a silent node.
 class Coordinator:
     """Handles one node's calls, reads, deletions and listings of eventually consistent objects."""
 
-    def __init__(self, host: RouterHost, config: FrontendConfig, worker: WorkerClient) -> None:
+    def __init__(self, host: RouterHost, config: FrontendConfig, worker: WorkerClient, quota: NodeQuota) -> None:
         self._host: Final = host
         self._worker: Final = worker
-        self._quota: Final = config.quota
-        self.shards_bytes = 0
-        """The bytes that the node's strongly consistent objects use. The router updates it on every tick."""
-        self.full_peers: dict[NodeId, int] = {}
-        """The usage of the peers that have reached their quota. The router updates it on every tick."""
+        self._quota: Final = quota
         table = self.table = ObjectTable()
         placement = self._placement = Placement(host)
         peers = self.peers = PeerChannel(host, self._on_message)
@@ -112,13 +109,11 @@ class Coordinator:
 
     def _max_growth_bytes(self, key: bytes, slots: ReplicatedRange) -> int | None:
         """Return by how much the quota lets a write grow an object, or None if the quota is not reached."""
-        used_bytes = self.table.used_bytes + self.shards_bytes
-        for peer, peer_bytes in self.full_peers.items():
-            if peer in slots.peers:
-                used_bytes = max(used_bytes, peer_bytes)
-        if used_bytes < self._quota.limit_bytes:
+        node, quota = self._quota, self._quota.storage
+        used_bytes = max(self.table.used_bytes + node.shards_bytes, node.full_peer_bytes(slots.peers))
+        if used_bytes < quota.limit_bytes:
             return None
-        return SMALL_WRITE_BYTES if used_bytes < self._quota.hard_limit_bytes and self.table.exists(key) else 0
+        return SMALL_WRITE_BYTES if used_bytes < quota.hard_limit_bytes and self.table.exists(key) else 0
 
     # --- client operations -------------------------------------------------------------------
 

@@ -17,12 +17,13 @@ Deleting objects frees no cached results, so they must not be able to fill the q
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
 import msgspec
 
 from quorate.services.common.quota import SMALL_WRITE_BYTES, StorageQuota
+from quorate.services.common.shard_map import ShardId
 from quorate.services.common.table import ROW_OVERHEAD_BYTES, Table
 from quorate.services.objects.execution.result import RequestResult, over_quota, too_old, too_old_in_doubt
 from quorate.services.objects.store.commands import OPAQUE_PREFIX, Commit, time_prefix
@@ -60,19 +61,70 @@ def opaque_key_bytes(store: ObjectsStore) -> int:
     return 2 * index.memory_bytes() + store.results.opaque_bytes
 
 
-class Quota:
-    """Rejects commits that would grow the objects store beyond its storage quota, before they are proposed."""
+class NodeQuota:
+    """The usage of all shards on a node and of its full peers as of the last tick, which admission shares.
 
-    def __init__(self, store: ObjectsStore, quota: StorageQuota, wall_ms: Callable[[], int]) -> None:
+    Measuring every shard for each commit would be too slow, so a shard measures only itself live.
+    """
+
+    def __init__(self, storage: StorageQuota, replicas: Callable[[ShardId], Sequence[int]]) -> None:
+        """`replicas` returns the nodes of a shard."""
+        self.storage: Final = storage
+        self.replicas: Final = replicas
+        self.shard_bytes: dict[ShardId, int] = {}
+        self.shards_bytes = 0
+        self.eventual_bytes = 0
+        self.full_peers: dict[int, int] = {}
+        self._offered_version = 0
+        self._offered_bytes = 0
+
+    def refresh(
+        self,
+        shard_bytes: dict[ShardId, int],
+        eventual_bytes: int,
+        shards: Collection[ShardId],
+        is_connected: Callable[[int], bool],
+    ) -> None:
+        """Take the usage of the local shards and eventual objects. `shards` are all shards of the cluster.
+
+        A peer that is down cannot report deletions, so it does not count. Nor does one whose shards are all on this
+        node too, because this node's own usage covers them and is more recent.
+        """
+        self.shard_bytes, self.eventual_bytes, storage = shard_bytes, eventual_bytes, self.storage
+        self.shards_bytes = sum(shard_bytes.values())
+        self.full_peers = {
+            peer: storage.peer_bytes(peer)
+            for peer in storage.usage.nodes
+            if storage.peer_bytes(peer) >= storage.limit_bytes
+            and is_connected(peer)
+            and any(peer in self.replicas(shard) for shard in shards if shard not in shard_bytes)
+        }
+
+    def full_peer_bytes(self, nodes: Collection[int]) -> int:
+        """Return the highest usage among those of the nodes that are at their quota, or 0."""
+        return max([0, *[used_bytes for peer, used_bytes in self.full_peers.items() if peer in nodes]])
+
+    def count_offer(self, version: int, size_bytes: int) -> None:
+        """Add the batches of slots before this one, which are complete, to `StorageQuota.moved_bytes`.
+
+        This node was not offered the batches that went to other leaders. Together, they are at most all the data.
+        """
+        if version > self._offered_version:
+            has_gap = version > self._offered_version + 1
+            unknown_bytes = sum(self.storage.usage.shard_bytes().values()) if has_gap else 0
+            self.storage.moved_bytes += self._offered_bytes + unknown_bytes
+            self._offered_version, self._offered_bytes = version, 0
+        self._offered_bytes = max(self._offered_bytes, size_bytes)
+
+
+class Quota:
+    """Rejects commits that would grow a shard beyond the storage quota, before they are proposed."""
+
+    def __init__(self, store: ObjectsStore, node: NodeQuota, wall_ms: Callable[[], int]) -> None:
         self._store: Final = store
-        self._quota: Final = quota
+        self.node: Final = node
+        self._quota: Final = node.storage
         self._wall_ms: Final = wall_ms
-        self.other_shards_bytes = 0
-        """The bytes of the node's other shards and eventual objects. The router updates it on every tick."""
-        self.full_replica_bytes = 0
-        """The highest usage among the full peers that hold the shard, or 0. The router updates it on every tick."""
-        self.shard_count = 1
-        """The number of shards on this node, which share the limits on results. The router updates it on every tick."""
         self._outcome_bytes = 0
         """The growth that the outcomes of tasks have caused on this replica since it reached the hard limit."""
 
@@ -88,17 +140,23 @@ class Quota:
 
     def max_opaque_key_bytes(self) -> int:
         """Return the part of the quota that the shard's `opaque_key_bytes` may take."""
-        return self._quota.limit_bytes // 2 // self.shard_count
+        return self._quota.limit_bytes // 2 // self._shard_count()
 
     def excess_result_bytes(self) -> int:
         """Return by how much the results with timestamped ids exceed the shard's allowance, or 0."""
         results = self._store.results
         opaque_bytes = results.opaque_index.memory_bytes() + results.opaque_bytes
-        return max(0, results.rows.memory_bytes() - opaque_bytes - self._quota.limit_bytes // 8 // self.shard_count)
+        return max(0, results.rows.memory_bytes() - opaque_bytes - self._quota.limit_bytes // 8 // self._shard_count())
 
     def _node_bytes(self) -> int:
         """Return the usage of this node, or that of a full peer with a replica of the shard if it is higher."""
-        return max(self.used_bytes() + self.other_shards_bytes, self.full_replica_bytes)
+        node, shard = self.node, self._store.shard
+        used_bytes = self.used_bytes() + node.shards_bytes - node.shard_bytes.get(shard, 0) + node.eventual_bytes
+        return max(used_bytes, node.full_peer_bytes(node.replicas(shard))) if node.full_peers else used_bytes
+
+    def _shard_count(self) -> int:
+        """Return the number of shards on this node, which share the limits on results."""
+        return len(self.node.shard_bytes) or 1
 
     def is_half_used(self) -> bool:
         return 2 * self._node_bytes() >= self._quota.limit_bytes
@@ -126,20 +184,21 @@ class Quota:
         """
         if not self.is_far_exceeded():
             self._outcome_bytes = 0
-        return self._outcome_bytes <= self._quota.limit_bytes // 32 // self.shard_count
+        return self._outcome_bytes <= self._quota.limit_bytes // 32 // self._shard_count()
 
-    def has_room_for(self, size_bytes: int, receivers: Collection[int], own_node: int) -> bool:
+    def has_room_for(self, size_bytes: int, receivers: Collection[int], own_node: int, *, is_sure: bool) -> bool:
         """Return whether the shard may adopt rows. `receivers` are those of its nodes that do not hold their source.
 
-        Other shards count only on these nodes, because the rest free as much as they adopt.
+        Other shards count only on these nodes, because the rest free as much as they adopt. With `is_sure`, the rows
+        must fit even if each receiver has adopted all slots that have moved since its report.
         """
-        used_bytes = self.used_bytes() + (self.other_shards_bytes if own_node in receivers else 0)
-        used_bytes = max([used_bytes, *[self._quota.peer_bytes.get(node, 0) for node in receivers]])
-        return not size_bytes or used_bytes + size_bytes <= self._quota.limit_bytes
-
-    def is_negligible(self, size_bytes: int) -> bool:
-        """Return whether a size is at most a 32nd of the headroom."""
-        return size_bytes <= (self._quota.hard_limit_bytes - self._quota.limit_bytes) // 32
+        quota = self._quota
+        used_bytes = quota.measure() if own_node in receivers else self.used_bytes()
+        for peer in receivers:
+            if peer != own_node and (report := quota.usage.nodes.get(peer)) is not None:
+                unreported_bytes = quota.moved_bytes - report.moved_bytes if is_sure else 0
+                used_bytes = max(used_bytes, quota.peer_bytes(peer) + unreported_bytes)
+        return not size_bytes or used_bytes + size_bytes <= quota.limit_bytes
 
     def rejects(self, commit: Commit, purpose: Purpose | None = None) -> bool:
         """Return whether the quota forbids a commit. `purpose` is required if the commit is a part of a larger one."""
@@ -183,7 +242,7 @@ class Quota:
         """
         object_bytes = sum([row_bytes(self._store.objects, key) for key, _ in commit.reads])
         free_bytes = self._quota.hard_limit_bytes - self._node_bytes()
-        reserved_bytes = min(self._pending_task_bytes() * self.shard_count, self._quota.limit_bytes // 16)
+        reserved_bytes = min(self._pending_task_bytes() * self._shard_count(), self._quota.limit_bytes // 16)
         return free_bytes > reserved_bytes and task_bytes <= SMALL_WRITE_BYTES + object_bytes
 
     def _object_growth_bytes(self, commit: Commit) -> int:

@@ -18,6 +18,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
+from functools import partial
 from typing import Final, Protocol
 
 import msgspec
@@ -29,7 +30,7 @@ from quorate.services.api import STORAGE_SHORTAGES, Group, RejectReason
 from quorate.services.common.shard_map import MoveObstacle, ShardId, SlotMove
 from quorate.services.objects.execution.background import BackgroundTasks
 from quorate.services.objects.execution.quota import Quota
-from quorate.services.objects.resharding.slot_index import BATCH_BYTES, SlotIndex
+from quorate.services.objects.resharding.slot_index import SlotIndex
 from quorate.services.objects.routing.locator import ShardLocator
 from quorate.services.objects.routing.messages import OfferOutcome, OfferSlots, SubmitCommand
 from quorate.services.objects.routing.shard_client import ShardClient, ShardGone
@@ -47,8 +48,8 @@ BLOCKED_DELAY_S: Final = 0.5
 LOCK_POLL_INTERVAL_S: Final = 0.005
 PATIENCE_S: Final = 2.0
 """A wait for the target or for locks counts as an obstacle after this time."""
-USAGE_DELAY_S: Final = 0.75
-"""The time until this node knows of a change in a healthy peer's usage, which peers report every half second."""
+REPORT_TIMEOUT_MS: Final = 1000
+"""How long an offer waits for the usage reports of peers, which are due every half second."""
 COUNTERS: Final = ("moved_slots", "moved_rows", "moved_bytes", "moves_delayed_by_locks")
 
 
@@ -94,8 +95,6 @@ class SlotMover:
         self._blocked_target = 0
         self._delayed_version = 0
         """The version of the last move that had to wait for a lock."""
-        self._unreported_version = 0
-        """The version of the first move, to any shard, that the known usage of the nodes may not include."""
         self._counts: Final = Counter(dict.fromkeys(COUNTERS, 0))
 
     @property
@@ -236,24 +235,12 @@ class SlotMover:
             if batch.start < batch.end:
                 for part in index.parts(batch):
                     await self._send(part)
-            if self._needs_usage_report(batch, index.quota_bytes(batch)):
-                await asyncio.sleep(USAGE_DELAY_S)
             # The source may be dropped as soon as the map records its last move.
             self._counts["moved_slots"] += batch.end - batch.start
             while self._locator.map.version < batch.version and not await self._host.finish_slot_move(batch):  # noqa: ASYNC110
                 await asyncio.sleep(RETRY_DELAY_S)
         while self._store.ownership.released == batch:
             await self._submit(index.next_purge(batch))
-
-    def _needs_usage_report(self, batch: SlotMove, size_bytes: int) -> bool:
-        """Return whether the nodes must report a batch before the next one may start.
-
-        The next target estimates the unreported batches from their number (see `_wait_for_usage_reports`), which is too
-        little for an oversized slot. With much data, every slot is oversized, so errors that the headroom covers
-        are accepted.
-        """
-        is_oversized = size_bytes > BATCH_BYTES // self._store.move_size_divisor
-        return is_oversized and not self._shard.quota.is_negligible(size_bytes) and bool(self._receivers(batch))
 
     async def _send(self, part: Adopt) -> None:
         """Return once the target has applied a part, however long that takes, or the batch can be abandoned."""
@@ -304,8 +291,7 @@ class SlotMover:
 
     async def on_offer(self, offer: OfferSlots) -> OfferOutcome | None:
         """Check the quota and the disks, and log an empty part to find out whether the shard has a quorum."""
-        await self._wait_for_usage_reports(offer)
-        if not self._shard.quota.has_room_for(offer.size_bytes, self._receivers(offer.move), self._host.node_id):
+        if not await self._has_room_for(offer):
             return OfferOutcome(MoveObstacle.QUOTA)
         # Clients keep writing until the rows arrive, so the disks need more space than the rows alone.
         if not self._shard.group.has_space_for(max(1, 2 * offer.size_bytes)):
@@ -314,23 +300,20 @@ class SlotMover:
         obstacle = _obstacle_of(outcome)
         return OfferOutcome(obstacle) if obstacle or isinstance(outcome, int) else None
 
-    async def _wait_for_usage_reports(self, offer: OfferSlots) -> None:
-        """Wait until the nodes have reported the earlier batches, if those could have used the room for this one.
+    async def _has_room_for(self, offer: OfferSlots) -> bool:
+        """Check the quotas. If the answer depends on earlier batches, wait until the nodes have reported them.
 
         Batches follow each other faster than reports, and a node may have received them through its other shards.
         The cluster moves one batch at a time, so no other arrives during the wait.
         """
-        receivers, batch_count = self._receivers(offer.move), offer.move.version - self._unreported_version
-        if not receivers or not offer.size_bytes or batch_count <= 0:
-            return
-        unreported_bytes = batch_count * max(offer.size_bytes, BATCH_BYTES // self._store.move_size_divisor)
-        if not self._shard.quota.has_room_for(offer.size_bytes + unreported_bytes, receivers, self._host.node_id):
-            await asyncio.sleep(USAGE_DELAY_S)
-            self._unreported_version = offer.move.version
-
-    def _receivers(self, move: SlotMove) -> set[int]:
-        """Return the nodes whose usage a move increases."""
-        return {*self._host.replicas(move.target)} - {*self._host.replicas(move.source)}
+        host, quota, move = self._host, self._shard.quota, offer.move
+        quota.node.count_offer(move.version, offer.size_bytes)
+        receivers = {*filter(host.is_connected, host.replicas(move.target))} - {*host.replicas(move.source)}
+        has_room = partial(quota.has_room_for, offer.size_bytes, receivers, host.node_id)
+        deadline_ms = host.now_ms() + REPORT_TIMEOUT_MS
+        while has_room(is_sure=False) != has_room(is_sure=True) and host.now_ms() < deadline_ms:  # noqa: ASYNC110
+            await asyncio.sleep(RETRY_DELAY_S)
+        return has_room(is_sure=False)
 
 
 def _obstacle_of(outcome: ApplyResult | RejectReason | None) -> MoveObstacle:

@@ -144,7 +144,7 @@ def test_reported_size_of_a_shard_includes_its_own_eventual_objects() -> None:
     cluster.write(0, "ann", "add", item="tea", size=6_500)
     cluster.sleep(2)
     used_bytes = cluster.table(0).used_bytes
-    empty_bytes, reported_bytes = sorted(cluster.nodes.nodes[0].shard_operations.health().shard_bytes.values())
+    empty_bytes, reported_bytes = sorted(cluster.nodes.nodes[0]._admin.placement.usage().shard_bytes().values())
     assert empty_bytes <= 1000 and used_bytes <= reported_bytes <= used_bytes + 2000
 
 

@@ -10,12 +10,13 @@ import msgspec
 import pytest
 
 import quorate
+from quorate.node.sharding.decisions import plan
 from quorate.objects.protocol.messages import ObjectName, TaskSpec
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.cluster_admin import ClusterChangeError
-from quorate.services.common.quota import StorageQuota
+from quorate.services.common.quota import NodeUsage, StorageQuota, Usage
 from quorate.services.common.shard_map import MoveObstacle
-from quorate.services.objects.execution.quota import Quota
+from quorate.services.objects.execution.quota import NodeQuota, Quota
 from quorate.services.objects.store.commands import OPAQUE_PREFIX, Commit, Task
 from quorate.services.objects.store.store import ObjectsStore
 from quorate.services.objects.tasks.task_scheduler import MAX_CONCURRENT_CALLS
@@ -93,7 +94,7 @@ def test_replacing_a_named_task_is_allowed_over_quota() -> None:
     store = ObjectsStore()
     timer, other = (Commit((), tasks=(Task(TaskSpec(1, "/cell/a/add", b"{}", name=name)),)) for name in "ab")
     store.apply([msgspec.msgpack.encode(timer)], 0)
-    quota = Quota(store, StorageQuota(1), lambda: 0)
+    quota = Quota(store, NodeQuota(StorageQuota(1), lambda shard: ()), lambda: 0)
     assert not quota.rejects(timer) and quota.rejects(other)
 
 
@@ -125,6 +126,33 @@ def test_shards_stop_growing_when_a_follower_is_full_of_other_shards() -> None:
     cluster.wait_until(lambda: all(each.is_far_exceeded() for each in quotas))
     quota.measure = lambda: 0
     cluster.wait_until(lambda: not any(r.quota.is_exhausted() for s in range(5) for r in cluster.replicas(s).values()))
+
+
+def test_high_usage_of_several_shards_is_reported_at_once() -> None:
+    cluster = sharded_cluster(3, 2, quota_bytes=64_000)
+    cluster.sleep(2)
+    quota, view = (cluster.shard(node).context.config.quota for node in (1, 0))
+    for used_bytes in range(50_000, 56_000, 1_000):
+        quota.measure = partial(int, used_bytes)
+        cluster.sleep(0.1)
+        assert view.usage.nodes[1].used_bytes == used_bytes
+
+
+def test_reported_sizes_of_shards_are_rounded_up() -> None:
+    cluster = sharded_cluster(3, 2, quota_bytes=1_024_000)
+    cluster.shard(1).context.config.quota.measure_shards = lambda: {0: 1_001, 1: 2_000}
+    cluster.sleep(1)
+    assert cluster.shard(0).context.config.quota.usage.nodes[1].shard_bytes == {0: 2_000, 1: 2_000}
+
+
+def test_full_node_stops_no_shard_while_it_is_down() -> None:
+    cluster = sharded_cluster(5, 5, quota_bytes=100_000)
+    full = cluster.leader_of(0)
+    cluster.shard(full).context.config.quota.measure = lambda: 100_000
+    others = [replica.quota for s in range(5) for node, replica in cluster.replicas(s).items() if node != full]
+    cluster.wait_until(lambda: any(quota.is_exhausted() for quota in others))
+    cluster.nodes.kill(full)
+    cluster.wait_until(lambda: not any(quota.is_exhausted() for quota in others))
 
 
 def test_updates_use_the_headroom_and_deletion_works_at_the_hard_limit() -> None:
@@ -256,9 +284,26 @@ def test_call_is_not_repeated_after_the_early_eviction_of_its_result() -> None:
 
 
 def test_other_shards_limit_a_slot_move_only_if_its_source_is_on_another_node() -> None:
-    quota = Quota(ObjectsStore(), StorageQuota(1_000), lambda: 0)
-    quota.other_shards_bytes = 900
-    assert quota.has_room_for(200, [1], own_node=0) and not quota.has_room_for(200, [0], own_node=0)
+    quota = Quota(ObjectsStore(), NodeQuota(StorageQuota(1_000), lambda shard: ()), lambda: 0)
+    quota.node.storage.measure = lambda: 900
+    has_room_for = partial(quota.has_room_for, 200, own_node=0, is_sure=False)
+    assert has_room_for([1]) and not has_room_for([0])
+
+
+@pytest.mark.parametrize(("next_version", "unreported_bytes"), [(1, 0), (2, 100), (3, 700)])
+def test_batches_count_against_a_peer_until_it_reports(next_version: int, unreported_bytes: int) -> None:
+    """A batch that went to another leader could have been all the data."""
+    storage = StorageQuota(1_000)
+    storage.usage = Usage(
+        {1: NodeUsage(1_000, used_bytes=200, shard_bytes={0: 200}), 2: NodeUsage(1, shard_bytes={1: 400})}
+    )
+    quota = Quota(ObjectsStore(), NodeQuota(storage, lambda shard: ()), lambda: 0)
+    quota.node.count_offer(1, 100)
+    quota.node.count_offer(next_version, 50)
+    has_room_for = partial(quota.has_room_for, receivers=[1], own_node=0, is_sure=True)
+    assert has_room_for(800 - unreported_bytes) and not has_room_for(801 - unreported_bytes)
+    storage.usage = Usage({1: NodeUsage(1_000, used_bytes=200, moved_bytes=storage.moved_bytes)})
+    assert has_room_for(800)
 
 
 def test_slots_do_not_move_to_a_full_follower() -> None:
@@ -320,7 +365,8 @@ def test_replica_that_does_not_fit_into_the_quota_is_not_moved(has_reports: bool
     for cell in (STAYING[0], MOVING[0]):
         assert cluster.run(0, cluster.frontend(0).call(cell, "grow", b'{"bytes": 68000}')).problem is None
     cluster.sleep(2)
-    if not has_reports:  # A node forgets both while it is cut off.
+    if not has_reports:  # The node has just started.
+        cluster.nodes.nodes[0].quotas._nodes["objects"].clear()
         controller = cluster.nodes.nodes[0]._admin.placement
         controller.reports.clear()
         controller.live_since_ms.clear()
@@ -334,8 +380,7 @@ def test_node_that_a_move_has_overfilled_gives_up_a_replica() -> None:
     for cell in (STAYING[0], MOVING[0]):
         assert cluster.run(0, cluster.frontend(0).call(cell, "grow", b'{"bytes": 68000}')).problem is None
     operations, target = cluster.nodes.nodes[0].shard_operations, cluster.leader_of(0)
-    outdated = operations.health()._replace(shard_bytes={})
-    operations.health = lambda: outdated
+    operations.plan = partial(plan, cluster.nodes.nodes[0].members, operations.health(), Usage())  # Without sizes.
     cluster.run(0, operations.move(1, cluster.leader_of(1), target))
     cluster.wait_until(lambda: target in cluster.replicas(0) and target in cluster.replicas(1))
     cluster.wait_until(lambda: cluster.replicas(0).keys().isdisjoint(cluster.replicas(1)))
@@ -368,7 +413,7 @@ def test_reshard_waits_for_the_report_of_a_full_node_that_has_just_connected() -
     cluster.sleep(2)
     controller = cluster.nodes.nodes[0]._admin.placement
     assert controller.health().full == {full}
-    del controller.reports[full], controller.live_since_ms[full]
+    del controller.reports[full], controller.live_since_ms[full], cluster.nodes.nodes[0].quotas._nodes["objects"][full]
     cluster.run(0, cluster.nodes.nodes[0].shard_operations.reshard(3))
     cluster.wait_until(lambda: len(cluster.replicas(2)) == 3)
     assert full not in cluster.replicas(2)
@@ -377,8 +422,7 @@ def test_reshard_waits_for_the_report_of_a_full_node_that_has_just_connected() -
 def test_only_commands_that_place_replicas_wait_for_usage_reports() -> None:
     cluster = sharded_cluster(4, 2)
     operations = cluster.nodes.nodes[0].shard_operations
-    health = operations.health()._replace(is_awaiting_reports=True)
-    operations.health = lambda: health
+    operations.plan = partial(plan, cluster.nodes.nodes[0].members, operations.health(), Usage(awaited=frozenset([2])))
     cluster.run(0, operations.set_leader_zone(""))
     cluster.run(0, operations.drain(1, cancel=True, dry_run=True))
     for command in (operations.rebalance, partial(operations.reshard, 3), partial(operations.drain, 1)):

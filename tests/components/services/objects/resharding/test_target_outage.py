@@ -14,7 +14,7 @@ from quorate.objects.protocol.slots import SLOT_COUNT
 from quorate.services.api import RejectReason
 from quorate.services.common.quota import StorageQuota
 from quorate.services.common.shard_map import SlotMove
-from quorate.services.objects.execution.quota import Quota
+from quorate.services.objects.execution.quota import NodeQuota, Quota
 from quorate.services.objects.resharding.mover import SlotMover
 from quorate.services.objects.routing.messages import CommandOutcome, SubmitCommand
 from quorate.services.objects.store.commands import Commit, Release
@@ -34,7 +34,7 @@ class Source:
     def __init__(self, outage: str, first_failure: int) -> None:
         self.store, self.target, self.random = ObjectsStore(0), ObjectsStore(1), Random(0)
         self.store.move_size_divisor = 1 << 30  # Each row is a part of its own.
-        self.quota = Quota(self.store, StorageQuota(1 << 30), self.now_ms)
+        self.quota = Quota(self.store, NodeQuota(StorageQuota(1 << 30), lambda shard: ()), self.now_ms)
         # Not even a cancellation of the reshard may abandon released slots.
         self.map = SimpleNamespace(version=0, is_cancelled=True, pending_moves=list, next_move=lambda: None)
         self.outage, self._first_failure = outage, first_failure
