@@ -6,15 +6,13 @@ Recorded errors, schemas and serialized values name their classes. Any other cla
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, TypeVar
-
-C = TypeVar("C", bound=type)
+from typing import Final
 
 _NAME_ATTR: Final = "_quorate_stored_name"
 _MODULE_ATTR: Final = "_quorate_stored_module"
 
 
-def stored_as(name: str, *, module: str | None = None) -> Callable[[C], C]:
+def stored_as[C: type](name: str, *, module: str | None = None) -> Callable[[C], C]:
     """Return a decorator that fixes the stored name of a class, but not of its subclasses.
 
     The arguments are part of the format, so never change them. Only records and enums need `module`.

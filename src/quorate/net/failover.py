@@ -30,7 +30,7 @@ import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from math import inf
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from quorate.common.backoff import RetryDelays
 from quorate.common.runtime.random_source import RandomSource
@@ -137,9 +137,6 @@ class Node(ABC):
         """Called, possibly often, while the client does not need its connections to this node."""
 
 
-N = TypeVar("N", bound=Node)
-
-
 class Attempt:
     """A `with` block in which a task waits for one node. It is interrupted in the same way as `asyncio.timeout`."""
 
@@ -174,7 +171,7 @@ class Attempt:
             self._task.cancel()
 
 
-class Failover(Generic[N]):
+class Failover[N: Node]:
     """Monitors the nodes that a client waits for, and keeps `current` on the best one."""
 
     def __init__(

@@ -17,13 +17,12 @@ import ssl
 import sys
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias
 from weakref import WeakValueDictionary
 
 from quorate.common.runtime.loop_thread import start_daemon_thread
 from quorate.net.failover import STAGGER_S
 
-T = TypeVar("T")
 AddressOrder: TypeAlias = Callable[[list[str]], list[str]]
 """Returns a host's IP addresses in the order in which to dial them."""
 Lookup: TypeAlias = asyncio.Future[Sequence[Any] | Exception]
@@ -69,7 +68,7 @@ class AddressRotation:
         return self._ips[first:] + self._ips[:first]
 
 
-async def connect_by_name(
+async def connect_by_name[T](
     connect: Callable[..., Awaitable[T]],
     address: tuple[str, int],
     context: ssl.SSLContext | None,
@@ -118,7 +117,7 @@ async def _open_socket(ip: str, port: int) -> socket.socket:
     return sock
 
 
-async def connect_to_any(
+async def connect_to_any[T](
     connect: Callable[..., Awaitable[T]], ips: list[str], address: tuple[str, int], context: ssl.SSLContext | None
 ) -> T:
     """Call `connect`, which is like `asyncio.open_connection`, for each IP address of `address` until one accepts."""

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from quorate.errors import InvalidCommand
 from quorate.values.schema import wraps_with_hints
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 _COMMAND_ATTRIBUTE: Final = "_quorate_command"
 _IN_QUERY_ATTRIBUTE: Final = "_quorate_being_read"
@@ -57,7 +55,7 @@ class StateMachine:
                 setattr(cls, name, command(method))
 
 
-def command(method: F) -> F:
+def command[F: Callable[..., Any]](method: F) -> F:
     """Mark a method of a `StateMachine` as a command, which may change the state.
 
     Every node runs the same commands in the same order, so the method must be deterministic. Its parameters need type

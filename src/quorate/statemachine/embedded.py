@@ -6,18 +6,16 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from quorate.common.forks import temporary_directory
 from quorate.net.port_reservation import loopback_ports
 from quorate.statemachine.base import StateMachine
 from quorate.statemachine.replicated import AsyncReplicated
 
-M = TypeVar("M", bound=StateMachine)
-
 
 @asynccontextmanager
-async def embedded_cluster(
+async def embedded_cluster[M: StateMachine](
     factory: Callable[[], M], nodes: int = 3, protocol: str = "raft", **settings: Any
 ) -> AsyncIterator[list[AsyncReplicated[M]]]:
     """Start a temporary cluster on the loopback interface, and yield its nodes once they are ready.

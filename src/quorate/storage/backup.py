@@ -33,7 +33,7 @@ import struct
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -67,8 +67,6 @@ _FRAME_OVERHEAD_BYTES: Final = _FRAME_HEADER.size + _CRC.size
 _HEADER_FRAME, _GROUP_FRAME, _CHUNK_FRAME, _END_FRAME, _LOCAL_FRAME, _SKIPPED_FRAME, _FAILURE_FRAME = range(1, 8)
 _MAX_BODY_BYTES: Final = 16 << 20
 PARTIAL_SUFFIX: Final = ".partial"
-
-T = TypeVar("T")
 
 
 class CorruptBackupError(Exception):
@@ -536,7 +534,7 @@ class BackupFile:
             raise self._corruption_error(self._offset, "the file is truncated")
         return data
 
-    def _decode(self, body: bytes, struct_type: type[T]) -> T:
+    def _decode[T](self, body: bytes, struct_type: type[T]) -> T:
         try:
             return msgspec.msgpack.decode(body, type=struct_type)
         except msgspec.DecodeError as error:

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import islice
-from typing import Any, Final, TypeVar, get_origin
+from typing import Any, Final, get_origin
 
 import msgspec
 
@@ -24,8 +24,6 @@ from quorate.values.type_codecs import (
     TypeCodec,
     back_reference,
 )
-
-T = TypeVar("T")
 
 VERIFY_BATCH_SIZE: Final = 1000
 """The number of items of a large dict or list that are verified per step."""
@@ -204,7 +202,7 @@ class AttributesCodec:
                 yield verified_bytes
 
 
-def _encode_in_columns(encode: Callable[[SeenObjects], T], fallback: SeenObjects) -> tuple[T, Any]:
+def _encode_in_columns[T](encode: Callable[[SeenObjects], T], fallback: SeenObjects) -> tuple[T, Any]:
     """Return the result of `encode`, and the `SeenObjects` that it has filled.
 
     Columns know neither the numbers of shared objects nor the path of an error. These cases take a second pass in the
@@ -218,7 +216,7 @@ def _encode_in_columns(encode: Callable[[SeenObjects], T], fallback: SeenObjects
     return encode(fallback), fallback
 
 
-def _decode_in_columns(decode: Callable[[Plain, DecodedObjects], T], data: bytes) -> T:
+def _decode_in_columns[T](decode: Callable[[Plain, DecodedObjects], T], data: bytes) -> T:
     """Like `_unpack`. References and errors take a pass in the order of the values, as in `_encode_in_columns`."""
     if ENCODED_REFERENCE_MARKER not in data:
         try:
@@ -228,7 +226,7 @@ def _decode_in_columns(decode: Callable[[Plain, DecodedObjects], T], data: bytes
     return _unpack(decode, data, [])
 
 
-def _unpack(decode: Callable[[Plain, DecodedObjects], T], data: bytes | msgspec.Raw, decoded: DecodedObjects) -> T:
+def _unpack[T](decode: Callable[[Plain, DecodedObjects], T], data: bytes | msgspec.Raw, decoded: DecodedObjects) -> T:
     """Parse MessagePack `data` and pass it to `decode`, converting decoding errors to `SerializationError`."""
     try:
         return decode(msgspec.msgpack.decode(data), decoded)

@@ -14,7 +14,7 @@ import ssl
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import urlencode
 
 import h11
@@ -173,9 +173,9 @@ async def request_schema_check(
     return await post_json(address, credentials, "/schemas/check", body, SchemaCheck, timeout_s)
 
 
-async def post_json(
-    address: Address, credentials: Credentials, path: str, body: bytes, response_type: type[_T], timeout_s: float
-) -> _T:
+async def post_json[T](
+    address: Address, credentials: Credentials, path: str, body: bytes, response_type: type[T], timeout_s: float
+) -> T:
     """Send a `POST` that is safe to repeat, and return its response, or raise `AdminRequestError`."""
     request = _http_request(address, credentials, "POST", path, body)
     return _decode(_successful_body(*await _with_timeout(request, timeout_s, credentials)), response_type)
@@ -338,11 +338,10 @@ def _query_etcd_port(address: Address, credentials: Credentials) -> Awaitable[tu
     return query()
 
 
-_T = TypeVar("_T")
 ANONYMOUS = Credentials()
 
 
-def _decode(body: bytes, response_type: type[_T]) -> _T:
+def _decode[T](body: bytes, response_type: type[T]) -> T:
     try:
         return msgspec.json.decode(body, type=response_type)
     except (msgspec.DecodeError, RecursionError) as error:
@@ -368,7 +367,7 @@ def _successful_body(status: int, response: bytes) -> bytes:
     return response
 
 
-async def _with_timeout(request: Awaitable[_T], timeout_s: float, credentials: Credentials = ANONYMOUS) -> _T:
+async def _with_timeout[T](request: Awaitable[T], timeout_s: float, credentials: Credentials = ANONYMOUS) -> T:
     try:
         async with asyncio.timeout(timeout_s):
             return await _translate_errors(request, credentials)
@@ -376,7 +375,7 @@ async def _with_timeout(request: Awaitable[_T], timeout_s: float, credentials: C
         raise UnreachableError(f"no response within {timeout_s:g} s") from error
 
 
-async def _translate_errors(request: Awaitable[_T], credentials: Credentials) -> _T:
+async def _translate_errors[T](request: Awaitable[T], credentials: Credentials) -> T:
     """Await `request` and convert network errors to `AdminRequestError`.
 
     `TimeoutError` propagates to the caller that set the timeout.

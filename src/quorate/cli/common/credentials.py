@@ -8,7 +8,7 @@ import shlex
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 from click.core import ParameterSource
@@ -25,10 +25,8 @@ TOKEN_ENV_VAR: Final = "QUORATE_ADMIN_TOKEN"
 """Not to be confused with `QUORATE_FENCING_TOKEN`, which `quorate lock` passes to its child process."""
 _EXISTING_FILE: Final = UserPath(exists=True, dir_okay=False)
 
-Command = TypeVar("Command", bound=Callable[..., Any])
 
-
-def certificate_options(command: Command) -> Command:
+def certificate_options[Command: Callable[..., Any]](command: Command) -> Command:
     """Add the TLS options to a command, which receives them as `ca`, `cert` and `key_file`."""
     for name, argument, help_text in (
         ("key", "key_file", "Private key for --cert, if it is in a separate file."),

@@ -17,7 +17,7 @@ import socket
 from collections.abc import AsyncIterator, Callable, Coroutine
 from dataclasses import dataclass
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol
 
 import click
 
@@ -85,7 +85,6 @@ Exit codes:
   69  cluster unavailable
 """
 
-R = TypeVar("R")
 Command = Callable[..., None]
 
 
@@ -219,7 +218,7 @@ def require_nonempty(context: click.Context, argument: click.Parameter, value: s
     return value
 
 
-def run_with_store(
+def run_with_store[R](
     cluster: ConnectionConfig,
     operation: Callable[[KeyValueClient], Coroutine[Any, Any, R]],
     *,
@@ -269,7 +268,7 @@ def run_with_store(
         raise error_class(f"the cluster rejected the request ({error}).") from error
 
 
-async def _connect_and_run(
+async def _connect_and_run[R](
     cluster: ConnectionConfig, operation: Callable[[KeyValueClient], Coroutine[Any, Any, R]], recipes: bool
 ) -> R:
     import asyncio

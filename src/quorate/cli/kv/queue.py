@@ -7,7 +7,7 @@ import sys
 from base64 import b64encode
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import datetime
-from typing import Any, Final, TypeVar, cast, get_args
+from typing import Any, Final, cast, get_args
 
 import click
 import msgspec
@@ -35,7 +35,6 @@ from quorate.errors import OutcomeUnknown, QuorateError
 from quorate.net.wire.job_records import FunctionRecord
 from quorate.net.wire.queue_stats import QueueStats, queue_name, read_queue_roots, read_queue_stats
 
-R = TypeVar("R")
 MAX_CELL_LENGTH: Final = 60
 QUEUE_FIELDS: Final = ("name", "waiting", "delayed", "running", "dead", "workers", "oldest_age_s")
 EPILOG: Final = f"""\b
@@ -197,7 +196,7 @@ def purge(cluster: ConnectionConfig, name: str, as_json: bool, state: JobState |
     _change(cluster, name, as_json, "purged", [], states)
 
 
-def _run(cluster: ConnectionConfig, operation: Callable[[AsyncClient], Awaitable[R]], *, mutates: bool = False) -> R:
+def _run[R](cluster: ConnectionConfig, operation: Callable[[AsyncClient], Awaitable[R]], *, mutates: bool = False) -> R:
     if (cluster.url or "").startswith((ZOOKEEPER_SCHEME, CONSUL_SCHEME)):
         raise click.BadParameter("job queues need the etcd API", param_hint="--url")
 

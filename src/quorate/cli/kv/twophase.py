@@ -9,7 +9,7 @@ import sys
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Final, cast
 
 import click
 
@@ -35,7 +35,6 @@ if TYPE_CHECKING:
     from quorate.client.twophase.manager import Participants
     from quorate.client.twophase.runtime import Runtime
 
-R = TypeVar("R")
 ADVICE: Final = MappingProxyType(
     {
         "undecided": "its process has a lease, but has not decided. `quorate twophase recover` aborts it after a wait.",
@@ -229,7 +228,7 @@ def _render(transactions: Sequence[InDoubt]) -> str:
     return "\n".join([table, "", *(f"{reason}: {ADVICE[reason]}" for reason in reasons)])
 
 
-def _run(
+def _run[R](
     cluster: ConnectionConfig, name: str, specifications: Sequence[str], operation: Callable[[Runtime], Awaitable[R]]
 ) -> R:
     from quorate.client.async_client import DEFAULT_TTL_S

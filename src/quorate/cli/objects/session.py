@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 import msgspec
 
 from quorate.cli.common.admin_client import (
@@ -20,7 +18,6 @@ from quorate.node.config.address import Address
 from quorate.objects.protocol.repair_messages import MAX_WRITE_BYTES, ObjectRecord, WriteResponse
 from quorate.values.json_members import reject_repeated_members
 
-T = TypeVar("T")
 TIMEOUT_S = 40.0
 MAX_RECORD_BYTES = MAX_WRITE_BYTES - (1 << 20)
 
@@ -32,7 +29,7 @@ class RepairSession:
         self._endpoints = endpoints
         self._address: Address | None = None
 
-    async def request(self, route: str, body: msgspec.Struct, response_type: type[T]) -> T:
+    async def request[T](self, route: str, body: msgspec.Struct, response_type: type[T]) -> T:
         """Return the response, or raise `CliError`."""
         if self._address is None:
             try:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import click
 from google.protobuf.empty_pb2 import Empty
@@ -25,8 +25,6 @@ from quorate.common.docs_links import docs_help
 from quorate.common.security.ca import CertificateError, check_application_name, describe_certificate
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError
-
-M = TypeVar("M", bound=Message)
 
 ROOT: Final = "root"
 TIMEOUT_S: Final = 30.0
@@ -167,7 +165,7 @@ class AuthEditor:
             if error.error not in (EtcdError.USER_EXISTS, EtcdError.ROLE_EXISTS):
                 raise
 
-    async def _call(self, method: str, request: Message, response_type: type[M]) -> M:
+    async def _call[M: Message](self, method: str, request: Message, response_type: type[M]) -> M:
         """Send an idempotent request, which can be retried like a read."""
         return await self._etcd.read(lambda each: self._etcd.call(f"Auth/{method}", each, response_type), request)
 

@@ -22,14 +22,12 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from inspect import signature
 from opcode import opmap
-from typing import Any, Final, TypeAlias, TypeVar, cast
+from typing import Any, Final, TypeAlias, cast
 
 from quorate.client.concurrency.portal import Portal
 from quorate.common.backoff import RetryDelays
 from quorate.common.runtime.interpreter import is_tested_interpreter
 
-R = TypeVar("R")
-F = TypeVar("F", bound=Callable[..., object])
 INITIAL_POLL_INTERVAL_S: Final = 0.02
 MAX_POLL_INTERVAL_S: Final = 0.5
 
@@ -84,7 +82,7 @@ class _TrackedExit:
         return bound
 
 
-def tracked_exit(method: F) -> F:
+def tracked_exit[F: Callable[..., object]](method: F) -> F:
     """Decorate `__exit__` so that `__enter__` can call `current_statement`.
 
     If `__exit__` has a parameter named `statement`, it receives the statement that is ending.
@@ -108,7 +106,7 @@ class AcquisitionHandoff:
         self._has_failed = False
         self._has_returned = False
 
-    def run(
+    def run[R](
         self,
         acquire: Callable[[], Coroutine[Any, Any, R]],
         make_releaser: Callable[[R], Release],

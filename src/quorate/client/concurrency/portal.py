@@ -15,13 +15,12 @@ import sys
 import threading
 import warnings
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, Generic, Protocol, TypeVar, cast
+from typing import Any, Final, Protocol, cast
 
 from quorate.client.concurrency.redirection import Redirection
 from quorate.common.runtime.loop_thread import LoopThread, call_soon_if_open
 from quorate.errors import ClientClosed, LockLost, OutcomeUnknown
 
-R = TypeVar("R")
 CANCEL_TIMEOUT_S: Final = 5.0
 """How long `close` and Ctrl-C wait for cancelled work to finish."""
 
@@ -47,7 +46,7 @@ class Guard(Protocol):
     def _lost_error(self) -> LockLost: ...
 
 
-class _BlockingCall(Generic[R]):
+class _BlockingCall[R]:
     """A coroutine that runs on the client's background event loop while its caller's thread waits for the outcome."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, R]) -> None:
@@ -153,7 +152,7 @@ class Portal:
 
     # --- calls -------------------------------------------------------------------------------
 
-    def run(self, coroutine: Coroutine[Any, Any, R], *, is_write: bool = False) -> R:
+    def run[R](self, coroutine: Coroutine[Any, Any, R], *, is_write: bool = False) -> R:
         """Run `coroutine` on the event loop and return its result. Ctrl-C cancels it.
 
         Raises:
@@ -183,7 +182,7 @@ class Portal:
             raise caller.lost_error() or error_type("the client was closed during the call") from None
         raise call.error
 
-    def run_if_absent(
+    def run_if_absent[R](
         self, look_up: Callable[..., R | Absent], fetch: Callable[..., Coroutine[Any, Any, R]], /, *args: Any, **kw: Any
     ) -> R:
         """Return data that is already in memory without a thread switch, or else `run` the coroutine of `fetch`.
@@ -196,7 +195,7 @@ class Portal:
             return self.run(fetch(*args, **kw))
         return result
 
-    def run_inline(self, coroutine: Coroutine[Any, Any, R], *, is_write: bool = False) -> R:
+    def run_inline[R](self, coroutine: Coroutine[Any, Any, R], *, is_write: bool = False) -> R:
         """Like `run`, but in the caller's thread, where `coroutine` must block instead of suspending. Ignores guards.
 
         Only one call at a time runs inline. Concurrent ones run on the loop, where they can share a batch.
@@ -259,7 +258,7 @@ class Portal:
             )
         return self._thread.loop
 
-    def run_cleanup(self, coroutine: Coroutine[Any, Any, R]) -> R:
+    def run_cleanup[R](self, coroutine: Coroutine[Any, Any, R]) -> R:
         """Run `coroutine` like `run`, but even if a guard was lost. Use it for the cleanup at the end of a block."""
         caller = self._callers.thread
         caller.is_cleaning_up = True

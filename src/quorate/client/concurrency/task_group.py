@@ -5,14 +5,12 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from quorate.errors import QuorateError
 
-C = TypeVar("C", bound=Callable[..., object])
 
-
-def require_sync_callback(callback: C) -> C:
+def require_sync_callback[C: Callable[..., object]](callback: C) -> C:
     """Return `callback`, or raise `TypeError` if it is a coroutine function, which would never be awaited."""
     if inspect.iscoroutinefunction(callback):
         raise TypeError(

@@ -19,7 +19,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from google.protobuf.message import DecodeError, Message
 
@@ -80,9 +80,6 @@ if TYPE_CHECKING:
     from quorate.client.concurrency.redirection import Redirection
     from quorate.common.runtime.random_source import RandomSource
 
-M = TypeVar("M", bound=Message)
-Q = TypeVar("Q")
-R = TypeVar("R")
 LOG: Final = get_logger("quorate.client.etcd")
 
 LOGIN_TIMEOUT_S: Final = 2.0
@@ -365,7 +362,7 @@ class EtcdClient:
         """Execute a transaction."""
         return self.call("KV/Txn", request, TxnResponse)
 
-    async def read(self, send: Callable[[Q], Coroutine[Any, Any, R]], request: Q) -> R:
+    async def read[Q, R](self, send: Callable[[Q], Coroutine[Any, Any, R]], request: Q) -> R:
         """Return the result of `send(request)`, retrying if the response is lost. The request must be read-only.
 
         Raises:
@@ -386,7 +383,9 @@ class EtcdClient:
             backoff = backoff or self.backoff()
             await backoff.sleep(deadline_s)
 
-    async def send_repeatable(self, send: Callable[[Q], Coroutine[Any, Any, R]], request: Q, deadline_s: float) -> R:
+    async def send_repeatable[Q, R](
+        self, send: Callable[[Q], Coroutine[Any, Any, R]], request: Q, deadline_s: float
+    ) -> R:
         """Return the result of `send(request)`, for a caller that repeats the request after `OutcomeUnknown`.
 
         The call ends as soon as the client fails over, and at the latest at the loop time `deadline_s`.
@@ -456,7 +455,7 @@ class EtcdClient:
 
     # --- requests ----------------------------------------------------------------------------
 
-    async def call(self, method: str, request: Message, response_type: type[M]) -> M:
+    async def call[M: Message](self, method: str, request: Message, response_type: type[M]) -> M:
         """Call any unary method of the etcd API.
 
         Args:

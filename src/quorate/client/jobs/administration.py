@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 from quorate._stored_names import stored_as
 from quorate.client.etcd.client import EtcdClient
@@ -43,7 +43,6 @@ from quorate.net.wire.job_records import (
 )
 from quorate.net.wire.queue_stats import Reads, read_directory
 
-T = TypeVar("T")
 JobState: TypeAlias = Literal["waiting", "delayed", "running", "dead"]
 BATCH_SIZE: Final = 64
 KEYS_PAGE_SIZE: Final = 16 * BATCH_SIZE
@@ -114,7 +113,7 @@ class ChangeCounts:
     """How many of them were function jobs for whose cancellation marker the storage quota had no room."""
 
 
-async def run_reads(etcd: EtcdClient, reads: Reads[T]) -> T:
+async def run_reads[T](etcd: EtcdClient, reads: Reads[T]) -> T:
     """Serve a generator of `quorate.net.wire.queue_stats`, and return its result."""
     try:
         requests = next(reads)

@@ -5,12 +5,10 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Callable, Coroutine, Mapping
-from typing import Any, TypeVar, cast
-
-F = TypeVar("F", bound=Callable[..., Coroutine[Any, Any, Any]])
+from typing import Any, cast
 
 
-def traced(send: F) -> F:
+def traced[F: Callable[..., Coroutine[Any, Any, Any]]](send: F) -> F:
     """Decorate `send(self, method, path, ...)`, so that a request and all its retries are one client span."""
 
     async def send_in_span(self: object, method: str, path: str, *args: Any, **kwargs: Any) -> Any:

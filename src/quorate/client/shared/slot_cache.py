@@ -14,7 +14,7 @@ import re
 from bisect import bisect_right
 from collections.abc import Callable, Mapping
 from operator import itemgetter
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -22,8 +22,6 @@ from quorate.common.backoff import RetryDelays
 from quorate.common.runtime.random_source import RandomSource
 from quorate.net.http1.failover import HttpNode
 from quorate.objects.protocol.session_token import SessionToken
-
-N = TypeVar("N", bound=HttpNode)
 
 REFRESH_INTERVAL_S: Final = 1.0
 """The initial time between two refreshes, and the timeout of each of their requests."""
@@ -45,7 +43,7 @@ class _SlotMap(msgspec.Struct):
     nodes: dict[int, str] = {}
 
 
-class SlotCache(Generic[N]):
+class SlotCache[N: HttpNode]:
     """Maps slots to the nodes that lead their shards. It stays empty if the cluster is not sharded."""
 
     def __init__(self, node_for_url: Callable[[str], N], auth_headers: Mapping[str, str], random: RandomSource) -> None:

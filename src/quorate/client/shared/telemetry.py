@@ -19,7 +19,7 @@ import asyncio
 import sys
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from google.protobuf.message import Message
 
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from opentelemetry.metrics import Histogram, Meter
     from opentelemetry.trace import SpanKind
 
-M = TypeVar("M", bound=Message)
 FIRST_CONNECT_TIMEOUT_S: Final = 3.0
 """A client that has never reached a server reports an error after this time."""
 _CALL_BOUNDS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
@@ -109,7 +108,7 @@ class ObservedClient(EtcdClient):
 
     observer: TelemetryObserver
 
-    async def call(self, method: str, request: Message, response_type: type[M]) -> M:
+    async def call[M: Message](self, method: str, request: Message, response_type: type[M]) -> M:
         with self.observer.observe_call(method[1:] if method[0] == "/" else f"etcdserverpb.{method}", self.member):
             return await super().call(method, request, response_type)
 

@@ -5,14 +5,13 @@ from __future__ import annotations
 import json
 from collections import Counter
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, overload
+from typing import TYPE_CHECKING, Any, TypeAlias, overload
 
 from quorate.net.wire.etcd.etcd_pb2 import KeyValue
 
 if TYPE_CHECKING:
     from quorate.values.stored_records import DroppedMembers
 
-T = TypeVar("T")
 Key: TypeAlias = str | bytes
 """A key or a prefix of keys. Text is encoded as UTF-8."""
 Value: TypeAlias = Any
@@ -160,7 +159,7 @@ class Entry(_PartialReads):
         return self.value.decode()
 
     @overload
-    def json(self, as_type: type[T]) -> T: ...
+    def json[T](self, as_type: type[T]) -> T: ...
 
     @overload
     def json(self, as_type: Any = None) -> Any: ...

@@ -15,7 +15,7 @@ from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from sqlalchemy import Connection, Engine, PoolProxiedConnection, QueuePool, event
 from sqlalchemy.engine.interfaces import ExecutionContext
@@ -24,7 +24,6 @@ from sqlalchemy.exc import DBAPIError, IntegrityError, SQLAlchemyError
 from quorate.client.twophase import drivers
 from quorate.common.runtime.loop_thread import start_daemon_thread
 
-R = TypeVar("R")
 WATCH_INTERVAL_S: Final = 0.1
 IDLE_THREAD_S: Final = 10
 _MYSQL_CONNECTION_LOST: Final = 2013
@@ -39,7 +38,7 @@ class Workers:
         self._idle: dict[SimpleQueue[Callable[[], None]], None] = {}
         """The inbox of each idle thread. The caller that removes one owns that thread."""
 
-    def run(self, call: Callable[[], R], deadline_s: float, on_abandon: Callable[[], None] = lambda: None) -> R:
+    def run[R](self, call: Callable[[], R], deadline_s: float, on_abandon: Callable[[], None] = lambda: None) -> R:
         """Return the result of `call`, or raise `TimeoutError`. After that, or Ctrl-C, the call still continues."""
         context, results, errors, is_done = copy_context(), list[R](), list[BaseException](), threading.Lock()
 
@@ -203,7 +202,7 @@ class BoundedConnection(Connection):
             else:
                 self._socket.shut_down()
 
-    def call_driver(self, call: Callable[[], R]) -> R:
+    def call_driver[R](self, call: Callable[[], R]) -> R:
         """Make a call that waits for the server."""
         if not self._uses_workers:
             return call()
@@ -216,7 +215,7 @@ class BoundedConnection(Connection):
         finally:
             self._uses_workers = True
 
-    def bypass(self, call: Callable[[Any], R]) -> R:
+    def bypass[R](self, call: Callable[[Any], R]) -> R:
         """Call a function with the DBAPI connection, and raise its errors as SQLAlchemy would.
 
         This costs a third of an `execute`, and the application's options and listeners do not apply.

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from math import ceil, inf
 from types import MappingProxyType
-from typing import Any, ClassVar, Final, NamedTuple, TypeVar
+from typing import Any, ClassVar, Final, NamedTuple
 from uuid import uuid4
 
 from sqlalchemy import (
@@ -35,7 +35,6 @@ from quorate.client.twophase.schema import TABLE
 from quorate.common.text import get_logger
 from quorate.errors import CannotStart, Unavailable
 
-R = TypeVar("R")
 RECOVERY_TIMEOUT_S: Final = 5
 IDLE_MARGIN_S: Final = 2
 """A server ends an idle branch this long after its deadline, so that the manager's clearer error comes first."""
@@ -88,7 +87,7 @@ class Dialect(ABC):
             return []
         return self._bypass(lambda dbapi_connection: drivers.run_on_cursor(dbapi_connection, statements))
 
-    def _bypass(self, call: Callable[[Any], R]) -> R:
+    def _bypass[R](self, call: Callable[[Any], R]) -> R:
         assert isinstance(self.connection, BoundedConnection)
         return self.connection.bypass(call)
 

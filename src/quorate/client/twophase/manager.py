@@ -9,7 +9,7 @@ import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, Self, cast
 
 from quorate.client.async_client import DEFAULT_TTL_S, AsyncClient
 from quorate.client.concurrency.portal import Portal
@@ -41,7 +41,6 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
     from sqlalchemy.orm import Session
 
-S = TypeVar("S")
 DEFAULT_TIMEOUT_S: Final = 10.0
 CALL_TIMEOUT_S: Final = 10.0
 """How long recovery waits for one call of a participant."""
@@ -114,7 +113,7 @@ class _TransactionBase:
             raise self._coordinator.aborted(reason)
         return remaining_s
 
-    def _hand_out(self, branch: Branch, handle: S) -> S:
+    def _hand_out[S](self, branch: Branch, handle: S) -> S:
         if branch._has_own_resource:
             self._users.add_handle(handle)
         self._users.record_use()
@@ -551,7 +550,7 @@ class Participants:
                 await close()
 
 
-def _open_session(branch: Branch, factory: Callable[..., S] | None) -> S:
+def _open_session[S](branch: Branch, factory: Callable[..., S] | None) -> S:
     from quorate.client.twophase.sql_branch import SqlBranch
 
     if not isinstance(branch, SqlBranch):

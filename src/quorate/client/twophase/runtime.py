@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.session import Session
@@ -18,7 +18,6 @@ from quorate.client.twophase.protocol import Decision, Failures, Member, describ
 from quorate.common.text import get_logger
 from quorate.errors import CannotStart, ClientClosed, Unavailable
 
-R = TypeVar("R")
 LOG: Final = get_logger(protocol.LOG_NAME)
 INTERVAL_S: Final = 1.0
 """The pause between two rounds of recovery, and between two cleanups of this manager's transactions."""
@@ -66,7 +65,7 @@ class Runtime:
         self._tasks: list[asyncio.Task[None]] = []
         self._closed = asyncio.Event()
 
-    def spawn_step(self, step: Coroutine[Any, Any, R]) -> asyncio.Task[R]:
+    def spawn_step[R](self, step: Coroutine[Any, Any, R]) -> asyncio.Task[R]:
         """Run a step that must continue if its caller is cancelled. Its error is then ignored."""
         task = asyncio.create_task(step)
         self.steps[task] = None

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from random import SystemRandom
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 from urllib.parse import unquote
 
 from quorate.client.shared.values import Change, Entry, Value, encode_value
@@ -46,7 +46,6 @@ READ_BATCH_SIZE: Final = 256
 DEFAULT_TTL_S: Final = 10.0
 TIMEOUT_S: Final = 10.0
 """How long a call waits for a session, or for the result of a read."""
-R = TypeVar("R")
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,7 +173,7 @@ class ZooKeeperKVClient:
         except OutcomeUnknown as error:
             raise OutcomeUnknown(f"{error}; {self._client._failover.describe()}") from error.__cause__
 
-    async def _repeat(self, read: Callable[[str], Awaitable[R]], path: str) -> R:
+    async def _repeat[R](self, read: Callable[[str], Awaitable[R]], path: str) -> R:
         """Return `read(path)`, which is repeated after a lost connection."""
         async with self._deadline():
             while True:

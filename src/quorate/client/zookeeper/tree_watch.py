@@ -5,14 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
-from typing import TypeAlias, TypeVar
+from typing import TypeAlias
 
 from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.client.zookeeper.errors import ConnectionLoss, NoNode, SessionExpired
 from quorate.client.zookeeper.watches import WatchEvent
 from quorate.net.wire.zookeeper.protocol import EventType, Stat
 
-R = TypeVar("R")
 ZnodeChange: TypeAlias = tuple[str, bytes, Stat | None]
 """A znode's path, data and stat. The stat is `None` if the znode was deleted."""
 
@@ -88,7 +87,7 @@ class SubtreeWatch:
             self._events.put_nowait(event)
 
 
-async def _repeat(read: Callable[[], Awaitable[R]]) -> R:
+async def _repeat[R](read: Callable[[], Awaitable[R]]) -> R:
     """Repeat a read after each lost connection. It has no deadline, because a watch lasts as long as its session."""
     while True:
         with suppress(ConnectionLoss):

@@ -7,11 +7,9 @@ import os
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from typing import Any
 
 from quorate.common.runtime.background_loop import new_background_loop
-
-R = TypeVar("R")
 
 
 class LoopThread:
@@ -44,11 +42,11 @@ class LoopThread:
         """Whether the caller runs in a forked child, which does not have the thread."""
         return self._pid != os.getpid()
 
-    def submit(self, coroutine: Coroutine[Any, Any, R]) -> Future[R]:
+    def submit[R](self, coroutine: Coroutine[Any, Any, R]) -> Future[R]:
         """Start `coroutine` on the loop."""
         return asyncio.run_coroutine_threadsafe(coroutine, self.loop)
 
-    def call(self, coroutine: Coroutine[Any, Any, R]) -> R:
+    def call[R](self, coroutine: Coroutine[Any, Any, R]) -> R:
         """Run `coroutine` on the loop, block until it finishes, and return its result or raise its exception."""
         return self.submit(coroutine).result()
 

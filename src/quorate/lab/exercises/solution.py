@@ -24,7 +24,7 @@ from functools import cached_property
 from multiprocessing.connection import Connection
 from pathlib import Path
 from types import CodeType, ModuleType
-from typing import Any, Final, NamedTuple, NoReturn, TypeVar
+from typing import Any, Final, NamedTuple, NoReturn
 
 from quorate.common.user_files import read_bytes
 from quorate.simulation.runtime.violation import Violation
@@ -39,7 +39,6 @@ MAX_INT_BITS: Final = 14_000
 
 _MODULE: Final = "quorate_solution"
 _FILE: Final = "<solution>"
-_T = TypeVar("_T")
 
 
 class SolutionError(Violation):
@@ -112,7 +111,7 @@ class Solution:
         self.run(module, lambda: exec(code, vars(module)), lambda: "loading the file")
         return module
 
-    def run(self, module: ModuleType, call: Callable[[], _T], describe: Callable[[], str], line: int = 0) -> _T:
+    def run[T](self, module: ModuleType, call: Callable[[], T], describe: Callable[[], str], line: int = 0) -> T:
         """Make a call under the time limits. An error refers to `line` if it has no line of its own."""
         sys.modules[_MODULE] = module  # pickle and dataclasses look classes up there.
         streams, sys.stdout, sys.stderr = (sys.stdout, sys.stderr), self._output, self._output
@@ -144,7 +143,7 @@ class Solution:
         quotes = [f"\n{line:6} | {source[line - 1].decode(errors='replace').strip()[:200]}" for line in lines]
         return SolutionError(f"{self.path}{f', line {lines[0]}' if lines else ''}: {problem}{''.join(quotes)}")
 
-    def supervise(self, work: Callable[[], _T]) -> _T:
+    def supervise[T](self, work: Callable[[], T]) -> T:
         """Return the result of `work`, which runs in a child process. Raises `SolutionError`."""
         context = multiprocessing.get_context("fork")
         receiver, sender = context.Pipe(duplex=False)
@@ -158,7 +157,7 @@ class Solution:
                 sender.close()
                 if not receiver.poll(CHECK_LIMIT_S):
                     raise self.error(f"the check did not finish in {CHECK_LIMIT_S} seconds. Does your code sleep?")
-                result: _T | SolutionError = receiver.recv()
+                result: T | SolutionError = receiver.recv()
             except EOFError:
                 child.join(CALL_LIMIT_S)
                 stack.seek(0)

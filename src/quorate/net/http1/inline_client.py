@@ -16,13 +16,12 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from quorate.common.runtime.loop_thread import call_soon_if_open
 from quorate.net.http1.client import MAX_RESPONSE_BYTES, READ_BYTES, BaseConnection, HttpClient
 from quorate.net.resolver import open_first_socket, resolve
 
-R = TypeVar("R")
 FRESH_S: Final = 0.001
 """A connection that has received a response this recently counts as open. Its end could as well be in transit, and each
 system call lets another thread take the GIL, which costs more than the call.
@@ -134,7 +133,7 @@ class _SocketConnection(BaseConnection):
         self._fresh_until_s = time.monotonic() + FRESH_S
         return data
 
-    async def perform(self, event: int, operation: Callable[..., R], *args: Any) -> R:
+    async def perform[R](self, event: int, operation: Callable[..., R], *args: Any) -> R:
         """Repeat a socket operation until it does not block. Without TLS, it needs the poll event `event`."""
         while True:
             try:

@@ -7,15 +7,13 @@ this module, because they follow the rules of the systems that they emulate.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import parse_qsl
 
 import msgspec
 
 from quorate.net.http1.messages import BadRequestError, Request
 from quorate.values.json_members import reject_repeated_members
-
-T = TypeVar("T", bound=msgspec.Struct)
 
 
 class NoFields(msgspec.Struct, forbid_unknown_fields=True):
@@ -65,7 +63,7 @@ def read_json_object(request: Request, decode: Callable[[bytes], Any] = msgspec.
     return content
 
 
-def parse_body(body: Mapping[str, Any] | None, request_type: type[T]) -> T:
+def parse_body[T: msgspec.Struct](body: Mapping[str, Any] | None, request_type: type[T]) -> T:
     """Convert the result of `read_json_object` to a struct, which must have `forbid_unknown_fields`."""
     assert request_type.__struct_config__.forbid_unknown_fields
     try:

@@ -33,7 +33,7 @@ import logging
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.replica import NodeId
@@ -57,8 +57,6 @@ EARLY_FAILURE_WAIT_S: Final = 5.0
 """How long a cut waits for its snapshots to be written. Until the backup's first byte, a failure can be retried."""
 READ_ATTEMPTS: Final = 10
 KEEP_ALIVE_INTERVAL_S: Final = 5.0
-
-T = TypeVar("T")
 
 
 class _NoResponseError(SnapshotError):
@@ -249,7 +247,7 @@ class Cut:
         return "the cluster group" if group == CLUSTER_GROUP else f"group {group}"
 
 
-async def _run_all(coroutines: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+async def _run_all[T](coroutines: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     """Run the coroutines concurrently. The first error cancels the others, so that a failed freeze ends at once."""
     tasks = [asyncio.ensure_future(coroutine) for coroutine in coroutines]
     try:

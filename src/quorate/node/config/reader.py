@@ -17,11 +17,9 @@ import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import MISSING, Field, fields
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from quorate.common.user_files import absolute_path
-
-_Section = TypeVar("_Section")
 
 
 class SettingsReader:
@@ -50,11 +48,11 @@ class SettingsReader:
             return None
         return section
 
-    def read_fields(self, name: str, section_type: type[_Section]) -> _Section | None:
+    def read_fields[Section](self, name: str, section_type: type[Section]) -> Section | None:
         """Read a section as its dataclass declares it. Return None if it is invalid."""
         return self.read_table(name, self.read_section(name) or {}, section_type)
 
-    def read_table(self, name: str, table: Mapping[str, Any], section_type: type[_Section]) -> _Section | None:
+    def read_table[Section](self, name: str, table: Mapping[str, Any], section_type: type[Section]) -> Section | None:
         """Read `table` as the contents of the section `name`. Return None if it is invalid."""
         problem_count = len(self.problems)
         values = self.read_values(f"{name}.", table, keys_of(section_type))

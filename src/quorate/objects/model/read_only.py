@@ -17,7 +17,7 @@ import inspect
 from collections.abc import Callable
 from contextvars import ContextVar
 from types import MethodType
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from quorate.errors import InvalidCommand
 from quorate.objects.model.base import IN_OBJECT_CODE, OWNER_ATTR, ObjectBase
@@ -26,8 +26,6 @@ from quorate.objects.model.references import inspect_state
 from quorate.objects.model.savepoint import SCALAR_TYPES
 from quorate.values.declared_types import UNDECLARED, is_container, is_record
 from quorate.values.schema import wraps_with_hints
-
-O = TypeVar("O", bound=ObjectBase)  # noqa: E741
 
 _GUARD_ATTR: Final = "_quorate_guard"
 _READ_COPY: Final[ContextVar[ObjectBase | None]] = ContextVar("quorate_read_copy", default=None)
@@ -65,7 +63,7 @@ class _Guard:
         return InvalidCommand(f"this {self._class_name} is a read-only copy, so a change would not be stored: {advice}")
 
 
-def make_read_only(instance: O, *, is_argument: bool = False) -> O:
+def make_read_only[O: ObjectBase](instance: O, *, is_argument: bool = False) -> O:
     """Make a new instance refuse changes, and return it."""
     guard = _Guard(type(instance).__name__, instance._quorate_key, is_argument)
     object.__setattr__(instance, _GUARD_ATTR, guard)

@@ -19,13 +19,11 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from quorate.objects.model.base import UnsupportedOperation
 from quorate.objects.model.transaction import Transaction
 from quorate.objects.model.undo import UNDO_PLAN, UndoPlan
-
-R = TypeVar("R")
 
 _WARNING_PATTERN: Final = "coroutine '(.*)' was never awaited"
 _FILTER: Final = ("always", re.compile(_WARNING_PATTERN, re.IGNORECASE), RuntimeWarning, None, 0)
@@ -124,7 +122,7 @@ class _Attempt:
 _ATTEMPT: Final[ContextVar[_Attempt | None]] = ContextVar("quorate_attempt", default=None)
 
 
-async def await_completely(function_call: Awaitable[R]) -> R:
+async def await_completely[R](function_call: Awaitable[R]) -> R:
     """Await a transaction function. Raises `UnsupportedOperation` if it returns with a part of its work undone."""
     handler, plan = _install_hooks(), UNDO_PLAN.get()
     assert plan is not None

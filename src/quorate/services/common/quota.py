@@ -11,14 +11,12 @@ replayed.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 MAX_DEFAULT_QUOTA_BYTES: Final = 2 << 30
 """This is etcd's default. More data takes longer to snapshot and to load, so an operator has to ask for it."""
 SMALL_WRITE_BYTES: Final = 4096
 """The most by which one write may grow the data if its small size is the reason to admit it into the headroom."""
-
-_Container = TypeVar("_Container", bound="dict[bytes, Any] | set[bytes]")
 
 
 class NodeUsage(NamedTuple):
@@ -108,7 +106,7 @@ def hard_limit_of(quota_bytes: int) -> int:
     return quota_bytes + quota_bytes // 8
 
 
-def shrink(container: _Container) -> _Container:
+def shrink[Container: dict[bytes, Any] | set[bytes]](container: Container) -> Container:
     """Rebuild a dict or set from which items were removed if most of its memory is now unused, and return it.
 
     Python frees no memory when items are removed, and a quota counts only those that remain. A copy cannot take the

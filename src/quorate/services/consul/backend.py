@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import takewhile
 from types import MappingProxyType
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from quorate.common.runtime.format_version import UndecodableCommandError
 from quorate.common.runtime.scheduler import Priority
@@ -44,8 +44,6 @@ from quorate.services.consul.store.sessions import AcquireLock, CreateSession
 from quorate.services.consul.store.state import Command, Failure, encode
 from quorate.services.consul.store.store import ConsulStore, decode_command
 from quorate.services.consul.store.txn import Transaction
-
-C = TypeVar("C", bound="Component")
 
 READ_WORK: Final = 15
 """The work of answering a small read, in the units of `Steps`."""
@@ -160,7 +158,7 @@ class Backend:
         self._has_stopped = False
         self._created_ms = group.now_ms()
 
-    def component(self, component_type: type[C]) -> C:
+    def component[C: Component](self, component_type: type[C]) -> C:
         found: C | None = self._components_by_type.get(component_type)
         if found is None:
             found = next(component for component in self.components if isinstance(component, component_type))

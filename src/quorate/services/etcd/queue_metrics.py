@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import chain
 from math import inf
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, TypeAlias
 
 from quorate.common.runtime.scheduler import Priority, Scheduler
 from quorate.common.runtime.steps import Steps
@@ -21,7 +21,6 @@ from quorate.services.etcd.mvcc.key_value import KeyVersion
 from quorate.services.etcd.store.store import EtcdStore
 from quorate.services.monitoring import GaugeSamples
 
-T = TypeVar("T")
 _Row: TypeAlias = tuple[bytes, QueueStats, float]
 MAX_NAMED_QUEUES: Final = 100
 MAX_LABEL_LENGTH: Final = 100
@@ -35,7 +34,7 @@ REST_PER_WORK_MS: Final = 0.025
 """The pause after a scan, which keeps the scans below about 5% of a core however often the node is scraped."""
 
 
-def serve_reads(store: EtcdStore, reads: Reads[T]) -> Steps[T]:
+def serve_reads[T](store: EtcdStore, reads: Reads[T]) -> Steps[T]:
     """Run a computation of `queue_stats` on the local store, with one step for each batch of reads."""
     try:
         batch = next(reads)

@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import pairwise
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
@@ -33,8 +33,6 @@ from quorate.simulation.runner.campaign import (
 )
 from quorate.simulation.runner.process_pool import ProcessPool, TaskFailure
 from quorate.simulation.runtime.plan import Plan
-
-Item = TypeVar("Item")
 
 END_MARGIN_S = 0.1
 """A shortened run ends this long after its violation or its last injection."""
@@ -196,7 +194,7 @@ def _drop_clients(shrinker: _PlanShrinker) -> None:
     )
 
 
-def _minimize(
+def _minimize[Item](
     shrinker: _PlanShrinker,
     items_of: Callable[[Plan], tuple[Item, ...]],
     with_items: Callable[[Plan, tuple[Item, ...]], Plan],

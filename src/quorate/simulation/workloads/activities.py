@@ -10,19 +10,16 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from random import Random
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from quorate.simulation.harness.workload import WRITE_BURST, ClientWorld, Workload
 from quorate.simulation.runtime.violation import Violation
-
-HistoryT = TypeVar("HistoryT")
-ActivityT = TypeVar("ActivityT")
 
 KEY_COUNT: Final = 5
 """The number of registers, and also of the keys that are created and deleted repeatedly."""
 
 
-class Recorder(Generic[HistoryT]):
+class Recorder[HistoryT]:
     """Collects the history, coverage counters and violations of all simulated clients of one service."""
 
     def __init__(self, workload: Workload, history: HistoryT) -> None:
@@ -103,14 +100,14 @@ class ActivityClient(ABC):
             burst.at_s <= now_s < burst.at_s + burst.for_s for burst in self._write_bursts
         )
 
-    def activity_weights(
+    def activity_weights[ActivityT](
         self, base: Mapping[ActivityT, float], roles: Sequence[Mapping[ActivityT, float]]
     ) -> dict[ActivityT, float]:
         """Add the weights of this client's role to `base`. Roles are assigned round-robin, so that all occur often."""
         role = roles[(self._position + self._plan.seed) % len(roles)]
         return {activity: weight + role.get(activity, 0.0) for activity, weight in base.items()}
 
-    def choose(self, weights: Mapping[ActivityT, float]) -> ActivityT:
+    def choose[ActivityT](self, weights: Mapping[ActivityT, float]) -> ActivityT:
         return self.random.choices(list(weights), list(weights.values()))[0]
 
     def new_text(self) -> str:

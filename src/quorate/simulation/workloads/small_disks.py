@@ -20,7 +20,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import count
 from random import Random
-from typing import Final, TypeVar
+from typing import Final
 
 from quorate.consensus.api.replica import NodeId
 from quorate.errors import ObjectNotFound, OutcomeUnknown, Refused
@@ -40,8 +40,6 @@ from quorate.simulation.tracing.labels import describe_http
 from quorate.simulation.workloads.objects.observed_store import ObservedStore
 from quorate.simulation.workloads.objects.transport import RETRY_DELAY_S, SimulatedObjects
 from quorate.simulation.workloads.objects.worker_process import ProcessBehavior, simulated_worker
-
-T = TypeVar("T")
 
 SIZE_DIVISOR: Final = 64
 """Scales down both the parts of a slot move and the smallest segment that is supported with shards."""
@@ -234,7 +232,9 @@ class _SmallDisks:
     async def _delete(self, nodes: list[SimulatedObjects], key: str) -> None:
         await self._random.choice([*nodes, self._leader_of(nodes, key)]).delete(Document, key)
 
-    async def _retry(self, client: ClientWorld, name: str, deadline_s: float, request: Callable[[], Awaitable[T]]) -> T:
+    async def _retry[T](
+        self, client: ClientWorld, name: str, deadline_s: float, request: Callable[[], Awaitable[T]]
+    ) -> T:
         start_s = client.now_s()
         while True:
             try:

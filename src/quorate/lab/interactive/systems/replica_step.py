@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from quorate.consensus.api.records import Entry, TruncateFrom
 from quorate.consensus.api.replica import Effects, Message, Role, Status
 from quorate.player.frames import MessageKind
 from quorate.player.text import Text
-
-MessageT = TypeVar("MessageT", bound=Message)
 
 
 class Command(NamedTuple):
@@ -60,7 +58,7 @@ class ReplicaStep:
     def is_elected(self) -> bool:
         return self.after.role is Role.LEADER and self.before.role is not Role.LEADER
 
-    def sent(self, message_type: type[MessageT]) -> MessageT | None:
+    def sent[MessageT: Message](self, message_type: type[MessageT]) -> MessageT | None:
         """Return the first message of a type that the node sends now or after its disk write."""
         sends = (*self.effects.messages, *self.effects.messages_after_persist)
         return next((send.message for send in sends if isinstance(send.message, message_type)), None)

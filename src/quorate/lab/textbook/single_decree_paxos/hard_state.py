@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -10,7 +10,6 @@ from quorate.consensus.api.records import InvalidStateError
 from quorate.lab.textbook.single_decree_paxos.messages import NO_BALLOT, Ballot, Proposal
 
 _VERSION: Final = 1
-_T = TypeVar("_T")
 
 
 class InvalidHardStateError(InvalidStateError):
@@ -57,7 +56,7 @@ def decode_proposer(state: bytes | None) -> int:
     return round_
 
 
-def _decode(state: bytes, state_type: type[_T], owner: str) -> _T:
+def _decode[T](state: bytes, state_type: type[T], owner: str) -> T:
     try:
         return msgspec.msgpack.decode(state, type=state_type)
     except msgspec.DecodeError as error:

@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from google.protobuf.message import Message
 
-M = TypeVar("M", bound=Message)
 
-
-def replace(message: M, **changes: object) -> M:
+def replace[M: Message](message: M, **changes: object) -> M:
     """Return a copy of `message` with the given fields replaced, like `dataclasses.replace`. None clears a field."""
     fields = {field.name: value for field, value in message.ListFields()}
     return type(message)(**fields | changes)

@@ -11,7 +11,7 @@ from functools import partial
 from http import HTTPStatus
 from itertools import chain
 from types import MappingProxyType
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -43,8 +43,6 @@ from quorate.services.consul.store.acl_rows import POLICIES, ROLES, TOKENS, VERS
 from quorate.services.consul.store.state import State
 from quorate.services.consul.uuids import UUID
 
-T = TypeVar("T")
-
 _NO_TOKEN: Final = f"token does not exist: {NOT_FOUND}"
 _ITEM_WORK: Final = 40
 """The work of describing one item of a list, in the units of `Steps`."""
@@ -63,7 +61,7 @@ def _id_in_path(request: Request, kind: str) -> str:
     return target.lower()
 
 
-def _authorized_body(request: Request, body_type: type[T], kind: str) -> T:
+def _authorized_body[T](request: Request, body_type: type[T], kind: str) -> T:
     request.authorizer.require("acl", "", "write")
     return decode_body(request.http.body, body_type, f"{kind} decoding failed: ")
 

@@ -13,14 +13,12 @@ from enum import Enum, auto
 from functools import cache
 from itertools import chain
 from types import UnionType
-from typing import Any, ClassVar, Final, TypeVar, get_args, get_origin
+from typing import Any, ClassVar, Final, get_args, get_origin
 
 import msgspec
 from msgspec.structs import FieldInfo
 
 from quorate.services.consul.errors import ConsulError
-
-T = TypeVar("T")
 
 MAX_ITEMS: Final = 10_000
 """A body is decoded in one step, before its sender is authorized. A megabyte of empty objects would take seconds."""
@@ -61,7 +59,7 @@ class _Use(Enum):
     UNSUPPORTED = auto()
 
 
-def decode_body(body: bytes, body_type: type[T], error_prefix: str = "Request decode failed: ") -> T:
+def decode_body[T](body: bytes, body_type: type[T], error_prefix: str = "Request decode failed: ") -> T:
     """Decode a body into a struct or a list of structs. Raise `ConsulError` with status 400 if it is invalid."""
     if not body.strip():
         raise ConsulError(400, f"{error_prefix}EOF")

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import lru_cache
 from http import HTTPStatus
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qsl, unquote
 
 import msgspec
@@ -47,7 +47,6 @@ from quorate.services.consul.store.state import Command, State
 
 _log = get_logger(__name__)
 
-T = TypeVar("T")
 
 JSON: Final = "application/json"
 TEXT: Final = "text/plain; charset=utf-8"
@@ -214,7 +213,7 @@ class Request:
             message = f"Request body({size} bytes) too large, max size: {limit} bytes. {reason} consul.max_value_bytes."
             raise ConsulError(413, message)
 
-    def decode(self, body_type: type[T]) -> T:
+    def decode[T](self, body_type: type[T]) -> T:
         """Decode the JSON body. See `body` for the rules."""
         return decode_body(self.http.body, body_type)
 

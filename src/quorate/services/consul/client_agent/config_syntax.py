@@ -15,14 +15,12 @@ from difflib import get_close_matches
 from functools import cache
 from itertools import chain
 from types import MappingProxyType, NoneType, UnionType
-from typing import Any, Final, Generic, TypeAlias, TypeVar, get_args, get_origin
+from typing import Any, Final, TypeAlias, get_args, get_origin
 
 import msgspec
 
 from quorate.common.runtime.steps import run_to_completion
 from quorate.services.consul import hcl
-
-T = TypeVar("T", bound=msgspec.Struct)
 
 Members: TypeAlias = tuple[tuple[str, Any], ...]
 """The names and values of an object, in which names may repeat."""
@@ -67,7 +65,7 @@ def parse(text: str, *, is_json: bool) -> Members:
     return document
 
 
-class Decoded(Generic[T]):
+class Decoded[T: msgspec.Struct]:
     """The struct that results from merging documents, and the settings that were left out of it.
 
     Every field needs a default, and a struct's `__post_init__` must accept each valid field without the others.

@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
 from http import HTTPStatus
 from random import Random
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 import h11
@@ -37,7 +37,6 @@ from quorate.services.consul.agent.protocol import AGENT_HEADER, HEARTBEAT_TIMEO
 from quorate.services.consul.api.request import parse_query, parse_wait_s
 from quorate.services.consul.errors import NO_LEADER, NODE_STOPPING, ConsulError, OutcomeUnknownError, ServerError
 
-T = TypeVar("T")
 _log = logging.getLogger(__name__)
 
 DEFAULT_PORT: Final = 8500
@@ -312,7 +311,7 @@ def require_success(response: ClientResponse) -> bytes:
     return response.body
 
 
-def decode_response(response: ClientResponse, body_type: type[T]) -> T:
+def decode_response[T](response: ClientResponse, body_type: type[T]) -> T:
     """Return the JSON body of a response, or raise `ConsulError`."""
     try:
         return msgspec.json.decode(require_success(response), type=body_type)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from time import perf_counter
-from typing import Final, TypeVar
+from typing import Final
 from weakref import WeakValueDictionary
 
 from dns.flags import RA, TC
@@ -37,8 +37,6 @@ from quorate.services.consul.dns.server import DnsServer
 from quorate.services.consul.dns.zone import Lookup, find_domain, is_reverse_lookup
 from quorate.services.consul.dns_settings import DnsSettings
 from quorate.services.consul.errors import ConsulError
-
-T = TypeVar("T")
 
 MAX_AGENT_LOOKUPS: Final = 32
 MAX_LOOKUPS_PER_AGENT: Final = 4
@@ -192,5 +190,5 @@ class DnsListener(Component):
         answers = aliases + [each for each in found or () if each.record.type in (RdataType.CNAME, query.type)]
         return await self._run(encode_response(query, Resolution(code, answers), self.settings.enable_truncate))
 
-    def _run(self, steps: Steps[T]) -> Awaitable[T]:
+    def _run[T](self, steps: Steps[T]) -> Awaitable[T]:
         return self.backend.config.scheduler.run(steps, Priority.FOREGROUND, self)

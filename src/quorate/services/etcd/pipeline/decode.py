@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeAlias, TypeVar
+from typing import TypeAlias
 
 from google.protobuf.message import DecodeError, Message
 
@@ -13,10 +13,8 @@ from quorate.net.grpc.status import Code
 UnaryHandler: TypeAlias = Callable[[Call, bytes], None]
 """The signature of `quorate.net.grpc.api.UnaryMethod.handle`."""
 
-M = TypeVar("M", bound=Message)
 
-
-def decode(request_type: type[M], call: Call, message: bytes) -> M | None:
+def decode[M: Message](request_type: type[M], call: Call, message: bytes) -> M | None:
     """Return the decoded request. If it is malformed, fail `call` with the same status as grpc-go and return None."""
     try:
         return request_type.FromString(message)

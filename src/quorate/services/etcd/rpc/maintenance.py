@@ -12,7 +12,7 @@ import re
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from hashlib import sha256
-from typing import Final, TypeVar
+from typing import Final
 
 from quorate.common.runtime.scheduler import Priority, Scheduler
 from quorate.common.runtime.steps import Steps
@@ -53,8 +53,6 @@ MAX_EXPORTS: Final = 32
 """Limit on concurrent calls that read the whole store. Each holds a list of all leases."""
 
 _log = logging.getLogger("quorate.etcd")
-
-T = TypeVar("T")
 
 
 class MaintenanceServer:
@@ -264,5 +262,5 @@ class MaintenanceServer:
             header=header, hash=checksum, compact_revision=compacted_revision, hash_revision=revision
         )
 
-    def _run_steps(self, steps: Steps[T]) -> asyncio.Future[T]:
+    def _run_steps[T](self, steps: Steps[T]) -> asyncio.Future[T]:
         return self._scheduler.run(steps, Priority.BACKGROUND, self)

@@ -7,7 +7,7 @@ import json
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -26,8 +26,6 @@ from quorate.services.api import ConsistencyLevel, Group, RejectReason
 from quorate.services.common.shard_map import ShardId
 from quorate.services.objects.store.commands import CachedResult, parse_object_key
 from quorate.services.objects.store.store import ObjectsStore
-
-R = TypeVar("R")
 
 OVER_QUOTA: Final = "OverQuota"
 """The `Problem.name` of a request that was rejected because the quota is exhausted."""
@@ -122,7 +120,7 @@ def raised_on(node: int, problem: Problem | None) -> Problem | None:
     return problem if problem is None or problem.node is not None else msgspec.structs.replace(problem, node=node)
 
 
-async def await_result(start: Callable[[Callable[[R], None]], None]) -> R:
+async def await_result[R](start: Callable[[Callable[[R], None]], None]) -> R:
     """Call `start` with a callback, and wait for the result that is passed to the callback."""
     future: asyncio.Future[R] = asyncio.get_running_loop().create_future()
 
@@ -134,7 +132,7 @@ async def await_result(start: Callable[[Callable[[R], None]], None]) -> R:
     return await future
 
 
-async def await_results(starts: Sequence[Callable[[Callable[[R], None]], None]]) -> list[R]:
+async def await_results[R](starts: Sequence[Callable[[Callable[[R], None]], None]]) -> list[R]:
     """Like `await_result` for several calls that run concurrently, at much less than the cost of a task for each."""
     results: dict[int, R] = {}
 

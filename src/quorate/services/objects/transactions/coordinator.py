@@ -25,7 +25,7 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -67,8 +67,6 @@ ATTEMPT_LIFETIME_MS: Final = 10_000
 """The time from the start of two-phase commit until the attempt's deadline."""
 RELEASE_TIMEOUT_S: Final = 2.0
 LEADER_POLL_S: Final = 0.002
-
-_T = TypeVar("_T")
 
 
 class AttemptFailed(Exception):
@@ -168,12 +166,12 @@ class Coordinator:
         except TimeoutError, ShardGone:
             pass
 
-    async def confirm_reads(
+    async def confirm_reads[T](
         self,
         local: Mapping[bytes, ReadVersion],
         remote: Mapping[bytes, int],
-        confirm_local: Callable[[], Awaitable[_T]],
-    ) -> _T | None:
+        confirm_local: Callable[[], Awaitable[T]],
+    ) -> T | None:
         """Confirm that there was a moment, after the attempt began, at which all of its reads were current.
 
         An object that still has the revision that was read has been unchanged ever since. So if all shards confirm
@@ -201,7 +199,7 @@ class Coordinator:
         results: list[Any] = await _gather(
             [confirm_local(), *map(self._validate, by_shard, by_shard.values(), strict=True)]
         )
-        local_result: _T = results[0]
+        local_result: T = results[0]
         return local_result
 
     async def _validate(self, shard: ShardId, reads: list[tuple[bytes, int]]) -> None:
@@ -326,7 +324,7 @@ class Coordinator:
         raise AttemptFailed(conflicting_object(refusal))
 
 
-async def _gather(requests: Sequence[Awaitable[_T]]) -> list[_T]:
+async def _gather[T](requests: Sequence[Awaitable[T]]) -> list[T]:
     """Await requests concurrently. The first failure cancels the others."""
     if len(requests) == 1:
         return [await requests[0]]  # This common case needs no task.

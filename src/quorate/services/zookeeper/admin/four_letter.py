@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import chain, islice
 from types import MappingProxyType
-from typing import Final, TypeVar
+from typing import Final
 
 from quorate._version import __version__
 from quorate.common.platforms import IS_POSIX
@@ -51,9 +51,6 @@ MAX_LIST_CHARACTERS: Final = 4 << 20
 CHUNK_CHARACTERS: Final = 64 << 10
 ALWAYS_ALLOWED: Final = ("srvr", "isro")
 """As in ZooKeeper: `zkServer.sh status` needs `srvr`, and read-only clients find a quorum with `isro`."""
-
-K = TypeVar("K")
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -122,7 +119,7 @@ def _encode_in_chunks(lines: Iterable[str]) -> Iterator[bytes]:
     yield "".join(chunk).encode(errors="replace")
 
 
-def _copy(items: Iterable[T]) -> list[T]:
+def _copy[T](items: Iterable[T]) -> list[T]:
     """Copy as many items as a list can show, and one more, because a collection may change between two chunks."""
     return [*islice(items, MAX_LIST_ENTRIES + 1)]
 
@@ -330,7 +327,7 @@ def _wchs(server: ServerView) -> Iterator[str]:
     yield f"{len(watchers)} connections watching {paths} paths\nTotal watches:{total}\n"
 
 
-def _merge(indexes: Sequence[Mapping[K, Iterable[T]]]) -> Iterator[tuple[K, Iterable[T]]]:
+def _merge[K, T](indexes: Sequence[Mapping[K, Iterable[T]]]) -> Iterator[tuple[K, Iterable[T]]]:
     """Yield each key of several watch indexes once, with its distinct values in all of them."""
     for key in dict.fromkeys(_copy(chain.from_iterable(indexes))):
         yield key, dict.fromkeys(_copy(chain.from_iterable(index.get(key, ()) for index in indexes)))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from quorate.common.runtime.log_throttle import LogLimiter
 from quorate.common.runtime.memory import BUFFERS
@@ -24,10 +24,8 @@ two full log entries, so that one is applied while the next is replicated.
 """
 MIN_IN_FLIGHT_WRITES: Final = 8
 
-C = TypeVar("C")
 
-
-class ServerContext(Generic[C]):
+class ServerContext[C]:
     """The store, settings, watches and limits that all connections of one ZooKeeper frontend share.
 
     `C` is the connection type. It is a parameter so that this module does not import `connection`.

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from hashlib import sha256
-from typing import Final, TypeVar
+from typing import Final
 
 from quorate.checking.etcd.records import ALL_KEYS, Call, LockAcquisition
 from quorate.client.etcd.auth import Authenticator
@@ -44,8 +44,6 @@ CALL_TIMEOUT_S: Final = 3.0
 HASH_LOOKBACK_REVISIONS: Final = 8
 """How many revisions before the current one are also hashed."""
 DIGEST_BYTES: Final = 32
-
-T = TypeVar("T")
 
 
 async def check_snapshot(client: WorkloadClient) -> None:
@@ -185,7 +183,7 @@ async def use_lock_service(client: WorkloadClient) -> None:
     await release_lock(client, lease, claim_key)
 
 
-async def call_random_member(client: WorkloadClient, send: Callable[[Channel], Awaitable[T]]) -> T | None:
+async def call_random_member[T](client: WorkloadClient, send: Callable[[Channel], Awaitable[T]]) -> T | None:
     """Run `send` on a new connection to a random member. Return `None` on an error or a timeout."""
     channel = Channel(*split_host_port(client.random.choice(client.shared.workload.servers)))
     client.etcd.call_count += 1

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Awaitable
 from contextvars import ContextVar
 from http import HTTPStatus
-from typing import Final, TypeVar
+from typing import Final
 
 from quorate.client.objects.node_pool import EventualConsistency
 from quorate.errors import ObjectError, QuorateError, SessionLost, Unavailable
@@ -28,8 +28,6 @@ from quorate.simulation.workloads.objects.transport import (
     Proxy,
     connect,
 )
-
-T = TypeVar("T")
 
 TIMEOUT_S: Final = 3.0
 KEY_PREFIXES: Final = (*"aaaaaaabbbcde", "{t}f", "{t}g")
@@ -163,7 +161,7 @@ class EventualClient:
             history.boards[key].requests.append(record)
         return record
 
-    async def _send(self, record: RequestRecord, request: Awaitable[T]) -> T | None:
+    async def _send[T](self, record: RequestRecord, request: Awaitable[T]) -> T | None:
         """Send the request and record its outcome. Return the result if it succeeded."""
         world = self._world
         _CURRENT_RECORD.set(record)

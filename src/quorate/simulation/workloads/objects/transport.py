@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from http import HTTPStatus
 from random import Random
-from typing import Final, TypeAlias, TypeVar, Unpack, cast
+from typing import Final, TypeAlias, Unpack, cast
 from urllib.parse import urlencode
 
 import msgspec
@@ -34,7 +34,6 @@ from quorate.objects.model.reflection import object_type_of
 from quorate.objects.protocol.task_info import TaskInfo, TaskPage
 from quorate.simulation.harness.workload import ClientWorld
 
-T = TypeVar("T")
 AnyClass: TypeAlias = type[Object | EventualObject]
 
 RETRY_DELAY_S: Final = 0.1
@@ -195,7 +194,7 @@ def connect(world: ClientWorld, proxy: Proxy | None = None, **options: Unpack[Ob
     return SimulatedObjects(world.servers, world.random, proxy, **options)
 
 
-async def until_done(request: Callable[[], Awaitable[T]]) -> T:
+async def until_done[T](request: Callable[[], Awaitable[T]]) -> T:
     """Repeat a request until it succeeds."""
     while True:
         with suppress(Refused, OutcomeUnknown):

@@ -5,14 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeAlias, TypeVar, cast
+from typing import Any, Final, TypeAlias, cast
 
 from quorate.client.async_client import AsyncClient
 from quorate.errors import LockLost, OutcomeUnknown, Refused
 from quorate.simulation.harness.workload import ClientWorld
 from quorate.simulation.workloads.recipes.checker import FencedResource, Holder
 
-R = TypeVar("R")
 TASKS_PER_CLIENT: Final = 2
 TTL_CHOICES_S: Final = (1.0, 2.0, 3.0)
 """These are shorter than many faults, so that sessions expire."""
@@ -33,7 +32,7 @@ class SharedState:
     _histories: dict[object, Any] = field(default_factory=dict)
     _resources: dict[str, FencedResource] = field(default_factory=dict)
 
-    def history(self, factory: Callable[[], R]) -> R:
+    def history[R](self, factory: Callable[[], R]) -> R:
         """Return the run's single instance of a history class, creating it on first use."""
         if factory not in self._histories:
             self._histories[factory] = factory()

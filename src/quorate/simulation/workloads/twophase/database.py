@@ -7,12 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from math import inf
-from typing import TypeVar
 
 from quorate.client.twophase.participant import Branch, Participant
 from quorate.errors import Refused
-
-R = TypeVar("R")
 
 
 class Database:
@@ -77,7 +74,7 @@ class ModelParticipant(Participant):
     def __init__(self, database: Database) -> None:
         self.database = database
 
-    async def send(self, step: str, operation: Callable[[], R]) -> R:
+    async def send[R](self, step: str, operation: Callable[[], R]) -> R:
         """Run an operation in the database. `step` is the name of the calling method."""
         return operation()
 

@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import Context
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from quorate.client.async_client import AsyncClient
 from quorate.client.etcd import errors as etcd_errors
@@ -29,7 +29,6 @@ from quorate.simulation.harness.workload import ClientWorld, Scenario, Workload
 from quorate.simulation.workloads.key_probes import probe_etcd
 from quorate.simulation.workloads.twophase.database import Database, ModelParticipant
 
-R = TypeVar("R")
 DATABASES: Final = ("stock", "payments", "orders")
 LOGS: Final = ("shop", "billing")
 TTL_S: Final = 2.0
@@ -269,7 +268,7 @@ class RequestFaults:
 
         etcd.txn = txn  # type: ignore[method-assign]
 
-    async def exchange(
+    async def exchange[R](
         self, target: str, step: str, send: Callable[[], Awaitable[R]], postpone: Callable[[float], None]
     ) -> R:
         """Return the response of `send`, unless a fault intervenes. `postpone` sends the request after a delay."""
@@ -320,7 +319,7 @@ class FaultyParticipant(ModelParticipant):
         self._faults, self._shared, self._world = faults, faults.shared, faults.world
         self._own_ids = own_ids
 
-    async def send(self, step: str, operation: Callable[[], R]) -> R:
+    async def send[R](self, step: str, operation: Callable[[], R]) -> R:
         world, database = self._world, self.database
 
         def execute() -> R:
