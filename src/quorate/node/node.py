@@ -210,7 +210,6 @@ class Node:
             admission=self._admission,
             store=self.members,
             frontend=self.cluster_frontend,
-            groups=self._groups,
             quiescence=self._quiescence,
             founding_records=self._group_manager.saved_records(),
             connected_incarnation=self._listener.incarnation_of,

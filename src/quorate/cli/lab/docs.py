@@ -32,7 +32,7 @@ def docs(page: str | None) -> None:
     name, _, anchor = page.removeprefix("docs/").partition("#")
     if name not in pages:
         raise click.UsageError(f"there is no page {name}; `quorate docs` lists the pages")
-    text = re.sub(r"(?m)^ *<!-- test: .* -->\n+", "", (directory / name).read_text(encoding="utf-8"))
+    text = re.sub(r"(?ms)^ *<!-- test: [^\n]* -->\n+|<!-- /?release.*?-->", "", (directory / name).read_text("utf-8"))
     if anchor:
         starts = [match.start() for match in re.finditer(r"(?m)^#+ (.*)", text) if heading_anchor(match[1]) == anchor]
         if not starts:

@@ -31,6 +31,7 @@ from quorate.client.worker.moves import MoveWriter
 from quorate.client.worker.periodic import submit_next_run
 from quorate.client.worker.slots import PREFETCH_US, Slots
 from quorate.common.retry_policy import RetryPolicy
+from quorate.common.text import format_count
 from quorate.errors import CannotStart, LockLost, NotAcquired, OutcomeUnknown, QuorateError, Unavailable
 from quorate.net.wire.etcd.etcd_pb2 import PutRequest, RangeResponse, RequestOp, TxnRequest
 from quorate.objects.protocol.messages import Catalogue, JobSchedule
@@ -218,7 +219,9 @@ class JobWorker:
             assert session is not None and self._catalogue is not None
             session.on_end(ended.set)
             names = ", ".join(map(repr, dict.fromkeys(self._settings.queues)))
-            LOG.info("ready: running %d functions from the queues %s", len(self._catalogue.activities), names)
+            LOG.info(
+                "ready: running %s from the queues %s", format_count(len(self._catalogue.activities), "function"), names
+            )
             schedules = [
                 (backlog, schedule)
                 for backlog in self._backlogs

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 from quorate.consensus.api.replica import ChangeMembers, NodeId, Rejection, Role
 from quorate.node.config.config import NodeConfig
@@ -74,7 +74,6 @@ class MembershipReconciler:
         admission: PeerAdmission,
         store: ClusterStore,
         frontend: ClusterFrontend,
-        groups: Mapping[int, ReplicatedGroup],
         quiescence: Quiescence,
         space: DiskSpace,
         founding_records: Sequence[GroupRecord],
@@ -92,7 +91,6 @@ class MembershipReconciler:
         self._admission = admission
         self._store = store
         self._frontend = frontend
-        self._groups = groups
         self._quiescence = quiescence
         self._space = space
         self._founding_records = sorted(founding_records, key=lambda record: record.group)

@@ -166,7 +166,7 @@ class ObjectsRouter:
         self._tasks: Final = BackgroundTasks()
         self._reads: Final = ReadRouter(host, self.locator, self.client, self._tasks)
         self.lister: Final = KeyLister(self.locator, self.client)
-        self.task_manager: Final = TaskManager(self.locator, self.client, self.lister)
+        self.task_manager: Final = TaskManager(self.client, self.lister)
         self.watches: Final = WatchHub(self.locator, self.client, self._reads, config.scheduler, self._tasks)
         self.eventual: Final = Coordinator(host, config, self._worker, self._context.quota)
         self.local_state: Final = self.eventual.table

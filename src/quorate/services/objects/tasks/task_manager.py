@@ -43,7 +43,7 @@ from quorate.services.objects.execution.result import (
     shard_failure,
 )
 from quorate.services.objects.routing.listing import MAX_PAGE_SIZE, KeyLister, ScanFailed
-from quorate.services.objects.routing.locator import LocalShard, ShardLocator
+from quorate.services.objects.routing.locator import LocalShard
 from quorate.services.objects.routing.messages import CommandOutcome, ScannedTasks, ScanTasks, SubmitCommand
 from quorate.services.objects.routing.shard_client import RETRY_DELAY_S, RequestLost, ShardClient, ShardGone
 from quorate.services.objects.store.commands import (
@@ -158,8 +158,7 @@ OPERATOR_ACCESS: Final = TaskAccess(None)
 class TaskManager:
     """Serves one node's requests to list, retry and cancel tasks, and the scans of its replicas."""
 
-    def __init__(self, locator: ShardLocator, client: ShardClient, lister: KeyLister) -> None:
-        self._locator: Final = locator
+    def __init__(self, client: ShardClient, lister: KeyLister) -> None:
         self._client: Final = client
         self._lister: Final = lister
         client.register(ScanTasks, self._serve, needs_leader=False)

@@ -119,7 +119,7 @@ def test_pages_list_every_task_once_and_in_order(
 ) -> None:
     monkeypatch.setattr(task_manager, "MAX_SCANS_PER_PAGE", max_scans)
     shards: Any = Shards(layout)
-    manager = TaskManager(shards, shards, listing.KeyLister(shards, shards))
+    manager = TaskManager(shards, listing.KeyLister(shards, shards))
 
     async def scenario() -> None:
         for state, remainders in (("", (0, 1, 2)), ("pending", (0,)), ("failed", (1, 2))):
