@@ -113,3 +113,8 @@ def test_citation_without_a_link_is_detected(source: str) -> None:
 @pytest.mark.parametrize("page", ["../README.md", "missing.md", "index.md#missing"])
 def test_docs_command_refuses_an_unknown_page(page: str) -> None:
     assert CliRunner().invoke(main, ["docs", page]).exit_code == 2
+
+
+def test_docs_command_prints_no_comments_for_tests_or_releases() -> None:
+    text = CliRunner().invoke(main, ["docs", "operations/deploy.md"]).output
+    assert "Quorate is not on PyPI" in text and "<!--" not in text

@@ -26,12 +26,13 @@ import enum
 import re
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Final, NamedTuple, Protocol, TypeAlias, TypeVarTuple
+from typing import Final, NamedTuple, Protocol, TypeAlias, TypeVar, TypeVarTuple
 from zlib import crc32
 
 from quorate.client.twophase.participant import Branch, Participant
 from quorate.errors import OutcomeUnknown, Refused
 
+R = TypeVar("R")
 Args = TypeVarTuple("Args")
 LOG_NAME: Final = "quorate.twophase"
 LAST_CALL_S: Final = 1.0
@@ -111,7 +112,7 @@ class Log(DecisionWriter, Protocol):
 class Call(Protocol):
     """Runs a method of a participant or branch: directly, in a thread or as a coroutine."""
 
-    def __call__[R](self, method: Callable[[*Args], Awaitable[R] | R], /, *arguments: *Args) -> Awaitable[R]: ...
+    def __call__(self, method: Callable[[*Args], Awaitable[R] | R], /, *arguments: *Args) -> Awaitable[R]: ...
 
 
 class Member(NamedTuple):

@@ -219,9 +219,8 @@ class JobWorker:
             assert session is not None and self._catalogue is not None
             session.on_end(ended.set)
             names = ", ".join(map(repr, dict.fromkeys(self._settings.queues)))
-            LOG.info(
-                "ready: running %s from the queues %s", format_count(len(self._catalogue.activities), "function"), names
-            )
+            functions = format_count(len(self._catalogue.activities), "function")
+            LOG.info("ready: running %s from the queues %s", functions, names)
             schedules = [
                 (backlog, schedule)
                 for backlog in self._backlogs
