@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, NoReturn
+from typing import Final, Generic, NoReturn, TypeVar
 
 import msgspec
 
@@ -12,6 +12,8 @@ from quorate.crdt.context import EMPTY_CONTEXT, CausalContext, Dot, context_of, 
 from quorate.crdt.datatypes import CRDT, Declaration
 from quorate.crdt.entries import Assignment, Entries, join
 from quorate.crdt.entry_store import EntryStore
+
+C = TypeVar("C", bound=CRDT)
 
 _ROOT: Final = ("",)
 _KEY_TYPES: Final = (str, int, bytes)
@@ -60,7 +62,7 @@ class State(msgspec.Struct, frozen=True, array_like=True):
         return bool(self._context.bounds)
 
 
-class Replica[C: CRDT]:
+class Replica(Generic[C]):
     """One copy of a CRDT, which can be changed at any time and merged with the other copies.
 
     Send the other replicas each result of `take_delta`, and now and then the full `state` if deltas can get lost.

@@ -90,8 +90,10 @@ def mentioned_types(item: Object) -> Iterator[str]:
         for name in expression.iterate(flat=True):
             if isinstance(name, ExprName) and name.canonical_path.startswith("quorate."):
                 path = name.canonical_path
-                # Skip `P.args`, and the built-in `list`, which Griffe mistakes for a method of that name.
-                if not name.name.islower() and not isinstance(pkgutil.resolve_name(path), TypeVar | ParamSpec):
+                # Skip `P.args`, the type parameter in `f[T]`, and the built-in `list`, which Griffe takes for a method.
+                if name.name.islower() or path.endswith("]"):
+                    continue
+                if not isinstance(pkgutil.resolve_name(path), TypeVar | ParamSpec):
                     yield path
 
 

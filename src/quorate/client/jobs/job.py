@@ -27,7 +27,7 @@ from contextlib import suppress
 from dataclasses import replace
 from traceback import format_exception
 from types import TracebackType
-from typing import Any, Final, Self
+from typing import Any, Final, Self, TypeVar
 
 from quorate.client.concurrency.cancel_scope import CancelScope
 from quorate.client.concurrency.handoff import AcquisitionHandoff, Release, current_statement, tracked_exit
@@ -55,6 +55,7 @@ from quorate.net.wire.job_records import (
     without_growth,
 )
 
+T = TypeVar("T")
 LOG: Final = get_logger("quorate.client.queue")
 WORKER_LOST: Final = "its worker disappeared"
 MAX_ERROR_LENGTH: Final = 500
@@ -238,7 +239,7 @@ class AsyncJob:
         """The payload that was passed to `put`: bytes, text or a decoded JSON value."""
         return self._record.value
 
-    def json[T](self, as_type: type[T]) -> T:
+    def json(self, as_type: type[T]) -> T:
         """Return the payload converted to a type, such as `datetime`, `list[UUID]` or a dataclass.
 
         The fields that were unset in a pydantic model are unset again.
@@ -431,7 +432,7 @@ class Job(SyncWrapper[AsyncJob]):
         return self._wrapped.value
 
     @documented_like(AsyncJob.json)
-    def json[T](self, as_type: type[T]) -> T:
+    def json(self, as_type: type[T]) -> T:
         return self._wrapped.json(as_type)
 
     @property

@@ -4,19 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, Generic, TypeVar
 from urllib.parse import quote, urlencode
 
 import msgspec
 
 from quorate.errors import InvalidCommand
 
+T = TypeVar("T")
+
 MAX_QUERY_CHARS: Final = 10_000
 """Leaves room for a cursor and the headers, within the 16 KiB that a node accepts."""
 
 
 @dataclass(frozen=True)
-class Page[T]:
+class Page(Generic[T]):
     """The objects that `Objects.page` returns. Iteration, `len` and `if` work as for its list of objects."""
 
     objects: list[T]

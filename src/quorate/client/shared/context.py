@@ -8,7 +8,7 @@ import socket
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
-from typing import Any, Final, TypeVar, TypeVarTuple, cast
+from typing import Any, Final, cast
 
 from quorate.client.concurrency.task_group import BackgroundTasks
 from quorate.client.etcd.errors import Unavailable
@@ -19,8 +19,6 @@ from quorate.client.shared.telemetry import make_client
 from quorate.errors import OutcomeUnknown
 from quorate.net.wire.etcd.etcd_pb2 import Compare, RequestOp
 
-S = TypeVar("S")
-Ks = TypeVarTuple("Ks")
 SESSION_TTL_S: Final = 10.0
 """TTL of the session that is used for exactly-once writes when the caller does not choose one."""
 CLOSE_TIMEOUT_S: Final = 2.0
@@ -81,7 +79,7 @@ class ClientContext:
                     f"{self.etcd.failover.describe()}"
                 ) from None
 
-    def get_shared(self, factory: Callable[[ClientContext, *Ks], S], *key: *Ks) -> S:
+    def get_shared[S, *Ks](self, factory: Callable[[ClientContext, *Ks], S], *key: *Ks) -> S:
         """Return the cached result of `factory(context, *key)`, so that all users of one key can batch their work.
 
         The cache evicts the least recently used objects, so correctness must not depend on there being only one object

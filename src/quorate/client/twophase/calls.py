@@ -6,24 +6,22 @@ import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
-from typing import Any, Final, TypeVar, TypeVarTuple, cast
+from typing import Any, Final, cast
 
 from quorate.client.twophase.protocol import Call
 from quorate.common.runtime.loop_thread import start_daemon_thread
 from quorate.errors import Unavailable
 
-R = TypeVar("R")
-Args = TypeVarTuple("Args")
 MAX_THREADS: Final = 16
 """Limits the threads that wait for one hung participant."""
 
 
-async def call_directly(method: Callable[[*Args], Awaitable[R] | R], /, *arguments: *Args) -> R:
+async def call_directly[R, *Args](method: Callable[[*Args], Awaitable[R] | R], /, *arguments: *Args) -> R:
     result = method(*arguments)
     return cast(R, await result if inspect.isawaitable(result) else result)
 
 
-def run_blocking(coroutine: Coroutine[Any, Any, R]) -> R:
+def run_blocking[R](coroutine: Coroutine[Any, Any, R]) -> R:
     """Run a coroutine in the caller's thread. Everything that it awaits must block instead of suspending."""
     try:
         coroutine.send(None)
@@ -32,7 +30,7 @@ def run_blocking(coroutine: Coroutine[Any, Any, R]) -> R:
     raise AssertionError("a blocking call was suspended")
 
 
-def with_timeout(call: Call, timeout_s: Callable[[], float]) -> Call:
+def with_timeout[R, *Args](call: Call, timeout_s: Callable[[], float]) -> Call:
     """Limit each call. It is cancelled but not awaited, because drivers wait for their server after a cancellation."""
 
     async def call_with_timeout(method: Callable[[*Args], Awaitable[R] | R], /, *arguments: *Args) -> R:
@@ -55,7 +53,7 @@ class ThreadCalls:
     def __init__(self) -> None:
         self._running: set[object] = set()
 
-    async def __call__(self, method: Callable[[*Args], Awaitable[R] | R], /, *arguments: *Args) -> R:
+    async def __call__[R, *Args](self, method: Callable[[*Args], Awaitable[R] | R], /, *arguments: *Args) -> R:
         if len(self._running) >= MAX_THREADS:
             raise Unavailable(f"{MAX_THREADS} earlier calls have not returned")
         future: Future[R] = Future()

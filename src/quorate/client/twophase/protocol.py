@@ -26,14 +26,12 @@ import enum
 import re
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Final, NamedTuple, Protocol, TypeAlias, TypeVar, TypeVarTuple
+from typing import Final, NamedTuple, Protocol, TypeAlias
 from zlib import crc32
 
 from quorate.client.twophase.participant import Branch, Participant
 from quorate.errors import OutcomeUnknown, Refused
 
-R = TypeVar("R")
-Args = TypeVarTuple("Args")
 LOG_NAME: Final = "quorate.twophase"
 LAST_CALL_S: Final = 1.0
 """The time that each step of a commit or rollback still gets after the transaction's deadline."""
@@ -112,7 +110,7 @@ class Log(DecisionWriter, Protocol):
 class Call(Protocol):
     """Runs a method of a participant or branch: directly, in a thread or as a coroutine."""
 
-    def __call__(self, method: Callable[[*Args], Awaitable[R] | R], /, *arguments: *Args) -> Awaitable[R]: ...
+    def __call__[R, *Args](self, method: Callable[[*Args], Awaitable[R] | R], /, *arguments: *Args) -> Awaitable[R]: ...
 
 
 class Member(NamedTuple):

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from math import inf
 from types import MappingProxyType
-from typing import Final, TypeVar, TypeVarTuple, cast
+from typing import Final, cast
 
 import sqlalchemy
 from sqlalchemy import Connection, Engine, Pool
@@ -30,8 +30,6 @@ from quorate.client.twophase.sql_branch import BranchConnection, SqlBranch
 from quorate.common.addresses import show_address
 from quorate.errors import CannotStart
 
-R = TypeVar("R")
-Args = TypeVarTuple("Args")
 FORGET_BATCH_ROWS: Final = 500
 HUNG_CALL_S: Final = 10
 DESCRIPTION_TTL_S: Final = 10
@@ -43,7 +41,7 @@ _GREENLET_RUNNER: Final = AsyncSession()
 """Its `run_sync` is the public way into SQLAlchemy's greenlets that needs no connection."""
 
 
-async def call_in_greenlet(method: Callable[[*Args], Awaitable[R] | R], /, *arguments: *Args) -> R:
+async def call_in_greenlet[R, *Args](method: Callable[[*Args], Awaitable[R] | R], /, *arguments: *Args) -> R:
     return cast(R, await _GREENLET_RUNNER.run_sync(lambda _: method(*arguments)))
 
 

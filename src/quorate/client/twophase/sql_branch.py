@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from math import inf
-from typing import Any, Final, NoReturn, TypeVar, TypeVarTuple
+from typing import Any, Final, NoReturn
 
 from sqlalchemy import (
     Connection,
@@ -29,8 +29,6 @@ from quorate.client.twophase.participant import Branch
 from quorate.client.twophase.protocol import LAST_CALL_S, PartlyCommitted, TransactionAborted, describe
 from quorate.errors import OutcomeUnknown, Refused, Unavailable
 
-R = TypeVar("R")
-Args = TypeVarTuple("Args")
 _REFUSED_COMMITS: Final = ("40001", "40P01")
 """PostgreSQL's serialization failure and deadlock."""
 _MANAGED_BRANCH: Final[ContextVar[object]] = ContextVar("managed_branch", default=None)
@@ -78,7 +76,7 @@ class SqlBranch(Branch):
         )
         raise RuntimeError(self._refusal)
 
-    def run_statement(self, statement: object, run: Callable[[], R]) -> R:
+    def run_statement[R](self, statement: object, run: Callable[[], R]) -> R:
         if _MANAGED_BRANCH.get() is self:
             return run()
         self._check_intact()
@@ -100,7 +98,7 @@ class SqlBranch(Branch):
             self._running_statements -= 1
             self._statement_ended.set()
 
-    def _run_guarded(self, statement: object, text: str, run: Callable[[], R]) -> R:
+    def _run_guarded[R](self, statement: object, text: str, run: Callable[[], R]) -> R:
         self._manage(self._dialect.before_statement, statement, text, self._remaining_s())
         result = run()
         if text and not self._manage(self._dialect.is_intact_after, text):
@@ -166,7 +164,7 @@ class SqlBranch(Branch):
 
     # --- the manager's calls -----------------------------------------------------------------
 
-    def _manage(self, step: Callable[[*Args], R], *arguments: *Args) -> R:
+    def _manage[R, *Args](self, step: Callable[[*Args], R], *arguments: *Args) -> R:
         """Run a step whose statements and calls are the manager's own."""
         token = _MANAGED_BRANCH.set(self)
         try:
@@ -174,7 +172,7 @@ class SqlBranch(Branch):
         finally:
             _MANAGED_BRANCH.reset(token)
 
-    def _run_last_step(self, step: Callable[[], R]) -> R:
+    def _run_last_step[R](self, step: Callable[[], R]) -> R:
         """Give a step of the commit its own time, because a hung participant may have used up the deadline."""
         self._connection.deadline_s = max(self._deadline_s + IDLE_MARGIN_S, time.monotonic() + LAST_CALL_S)
         result = self._manage(step)
@@ -315,7 +313,7 @@ class BranchConnection(BoundedConnection):
         if self.branch is not None and not self.closed:
             self.branch.check_managed(operation)
 
-    def _run(self, method: Callable[..., R], statement: object, /, *args: Any, **kwargs: Any) -> R:
+    def _run[R](self, method: Callable[..., R], statement: object, /, *args: Any, **kwargs: Any) -> R:
         if self.branch is None:
             return method(statement, *args, **kwargs)
         return self.branch.run_statement(statement, lambda: method(statement, *args, **kwargs))

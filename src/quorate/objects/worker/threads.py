@@ -14,12 +14,9 @@ from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, Final, TypeAlias, TypeVar, TypeVarTuple
+from typing import Any, Final, TypeAlias
 
 from quorate.common.runtime.loop_thread import LoopThread, call_soon_if_open
-
-T = TypeVar("T")
-Args = TypeVarTuple("Args")
 
 ACTIVITY_STACK_BYTES: Final = 2 << 20
 """Stacks count against the worker's memory limit, which 128 threads would reach with the usual size of 8 MiB."""
@@ -49,7 +46,7 @@ class ActivityThreads:
         self._loop_thread: LoopThread | None = None
         self._batch: _Batch = []
 
-    def call(self, function: Callable[[], T]) -> asyncio.Future[T]:
+    def call[T](self, function: Callable[[], T]) -> asyncio.Future[T]:
         """Call a function in a thread, with the caller's context. Raises `RuntimeError` if no thread can start."""
         if self._idle_count:
             self._idle_count -= 1
@@ -65,7 +62,7 @@ class ActivityThreads:
             job()
             del job  # An idle thread must not keep the arguments and the result alive.
 
-    def _run(self, function: Callable[[], T], future: asyncio.Future[T]) -> None:
+    def _run[T](self, function: Callable[[], T], future: asyncio.Future[T]) -> None:
         try:
             finish = partial(self._finish, future, future.set_result, None if future.cancelled() else function())
         except BaseException as error:
@@ -117,7 +114,7 @@ class _ActivityLoop(asyncio.SelectorEventLoop):
         super().__init__()
         self._threads: Final = ActivityThreads()
 
-    def run_in_executor(self, executor: Any, func: Callable[[*Args], T], *args: *Args) -> asyncio.Future[T]:
+    def run_in_executor[T, *Args](self, executor: Any, func: Callable[[*Args], T], *args: *Args) -> asyncio.Future[T]:
         busy_threads = BUSY_THREADS.get(set())
 
         def call() -> T:
