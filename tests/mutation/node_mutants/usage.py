@@ -33,7 +33,7 @@ MUTANTS: Final = (
     Mutant(
         "balance_ignores_quota",
         "A replica moves only where it fits: balancing skips the check",
-        (Change(_PLACEMENT, " and draft.room.fits(target, shard)", ""),),
+        (Change(_PLACEMENT, " and has_room(target, shard)", ""),),
         check=f"{_PLAN_TESTS}::test_automatic_moves_fit_into_the_quota_of_their_target",
     ),
     Mutant(

@@ -70,7 +70,7 @@ class PeerReports:
 
     def tick(self, now_ms: int) -> None:
         """Send the report if it is due."""
-        if not self._quotas.has_urgent_change() and now_ms < self._next_report_ms:
+        if not self._quotas.has_urgent_change(is_asleep=not self._awake_groups) and now_ms < self._next_report_ms:
             return
         self._next_report_ms = now_ms + REPORT_INTERVAL_MS
         self._formats.request(find_common_format(self._admission, self._groups[CLUSTER_GROUP], self._links))

@@ -102,6 +102,8 @@ class PlacementController:
     def tick(self, now_ms: int) -> None:
         state, frontend = self._store.sharding, self._cluster_frontend()
         is_needed = state.shard_map is not None or state.leader_zone
+        if not is_needed:
+            self.reports.clear()  # The members have stopped reporting.
         if not is_needed or frontend is None or now_ms < self._last_step_ms + STEP_INTERVAL_MS:
             return
         # Without a leader, it may be this node that is cut off. A stall of this node must not count either.
@@ -121,7 +123,7 @@ class PlacementController:
         live = frozenset([self._node_id, *self._live_peers()])
         full_disks = self._disks.full_peers().union([self._node_id] if self._disks.is_full() else [])
         full_disks |= {node for node, report in self.reports.items() if report.lacks_snapshot_space}
-        full = full_disks.union(node for node, each in self.usage().nodes.items() if each.is_full and node in live)
+        full = full_disks.union(n for n, each in self.usage().nodes.items() if each.is_full and n in self.reports)
         delay_ms = 1000 * self._config.placement.rebuild_delay_s
         downtimes_ms = {node: downtime_ms for node, downtime_ms in self._downtime_ms.items() if node not in live}
         lost = frozenset(node for node, downtime_ms in downtimes_ms.items() if 0 < delay_ms <= downtime_ms)

@@ -112,11 +112,12 @@ class QuotaRoom(NamedTuple):
         """
         quota_of, during = self.usage.enforced_quota_bytes, self.during
         own_bytes, sharing, peers = quota_of([node]), during.sharing(node), during.nodes.get(shard, ())
-        if (used_bytes := during.used_bytes.get(node, 0)) >= quota_of(sharing):
-            return False  # The node will report that it is full.
-        used_bytes += 0 if node in peers else self.shard_bytes.get(shard, 0)
+        held_bytes = during.used_bytes.get(node, 0)
+        used_bytes = held_bytes + (0 if node in peers else self.shard_bytes.get(shard, 0))
         if is_rebuild:
             return used_bytes <= hard_limit_of(own_bytes)
+        if held_bytes >= quota_of(sharing):
+            return False  # The node will report that it is full.
         return used_bytes <= min(own_bytes, hard_limit_of(quota_of(sharing.union(peers)))) and all(
             during.used_bytes[peer] <= hard_limit_of(own_bytes) or self.is_overfilled(peer) for peer in peers
         )
@@ -395,6 +396,7 @@ def _balance(
         return excluded_by_source[source]
 
     def find_move() -> ReplicaMove | None:
+        has_room = cache(draft.room.fits)
         for source, target in _uneven_pairs(layout.nodes, targets, loads, excluded_targets):
             shards = sorted(held[source] - held[target], key=order.__getitem__)
             if core_gain := (target in layout.core) - (source in layout.core):
@@ -403,7 +405,7 @@ def _balance(
                 key = tuple(placement[shard]), source, target
                 if key not in fits:
                     fits[key] = layout.move_conflict(placement[shard], source, target, zone_limit) is None
-                if fits[key] and draft.room.fits(target, shard):
+                if fits[key] and has_room(target, shard):
                     return ReplicaMove(shard, source, target)
         return None
 

@@ -109,7 +109,7 @@ def test_reshard_follows_the_same_one_that_started_after_its_listing(
 def test_waiting_reshard_is_cancelled(
     are_disks_full: bool, cluster: ObjectsCluster, shard: Shard, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Quota, "has_room_for", lambda *_: False)
+    monkeypatch.setattr(Quota, "has_room_for", lambda *_, **__: False)
     assert shard("reshard", "--shards", "3", "--no-wait").exit_code == 0
     if are_disks_full:
         for node in cluster.nodes.nodes.values():

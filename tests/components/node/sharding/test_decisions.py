@@ -267,6 +267,12 @@ def test_drain_does_not_count_on_a_target_that_an_earlier_move_fills() -> None:
         cluster.command(health, Drain(1))
 
 
+def test_rebuild_uses_a_node_that_only_rounded_sizes_make_seem_full() -> None:
+    cluster = Sharded(4, {0: (2, 3, 4), 1: (1, 2, 3)})
+    health = HEALTHY._replace(lost=frozenset([1]), quota_bytes={4: 100}, shard_bytes={0: 100, 1: 10})
+    assert settle(cluster, health) == [(2, 3, 4)] * 2
+
+
 def test_rebuild_gets_the_room_before_a_drain() -> None:
     cluster = Sharded(6, {0: (1, 2, 3), 1: (2, 3, 4)})
     cluster.apply_ok(Drain(1))

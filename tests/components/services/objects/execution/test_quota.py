@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from functools import partial
 from itertools import count
@@ -16,6 +17,7 @@ from quorate.objects.protocol.slots import key_slot
 from quorate.services.cluster_admin import ClusterChangeError
 from quorate.services.common.quota import NodeUsage, StorageQuota, Usage
 from quorate.services.common.shard_map import MoveObstacle
+from quorate.services.membership.commands import CreateGroup, DropGroup
 from quorate.services.objects.execution.quota import NodeQuota, Quota
 from quorate.services.objects.store.commands import OPAQUE_PREFIX, Commit, Task
 from quorate.services.objects.store.store import ObjectsStore
@@ -132,6 +134,8 @@ def test_high_usage_of_several_shards_is_reported_at_once() -> None:
     cluster = sharded_cluster(3, 2, quota_bytes=64_000)
     cluster.sleep(2)
     quota, view = (cluster.shard(node).context.config.quota for node in (1, 0))
+    quota.measure_shards = lambda: {0: 20_000, 1: 20_000}
+    cluster.sleep(1)
     for used_bytes in range(50_000, 56_000, 1_000):
         quota.measure = partial(int, used_bytes)
         cluster.sleep(0.1)
@@ -140,6 +144,7 @@ def test_high_usage_of_several_shards_is_reported_at_once() -> None:
 
 def test_reported_sizes_of_shards_are_rounded_up() -> None:
     cluster = sharded_cluster(3, 2, quota_bytes=1_024_000)
+    cluster.shard(1).context.config.quota.own_limit_bytes = 1 << 30  # The enforced quota sets the unit.
     cluster.shard(1).context.config.quota.measure_shards = lambda: {0: 1_001, 1: 2_000}
     cluster.sleep(1)
     assert cluster.shard(0).context.config.quota.usage.nodes[1].shard_bytes == {0: 2_000, 1: 2_000}
@@ -444,3 +449,21 @@ def test_node_that_a_moved_replica_overfills_reports_it_and_accepts_deletions(ca
     assert cluster.run(0, cluster.frontend(0).delete(MOVING[0])).value == b"true"
     cluster.wait_until(lambda: "objects is below its storage quota" in caplog.text)
     assert cluster.add(0, APPLES, 1).problem is None
+
+
+def test_node_that_was_full_when_its_reports_stopped_can_take_shards() -> None:
+    cluster = sharded_cluster(3, 2, quota_bytes=100_000)
+    exhaust_quota(cluster)
+    operations = cluster.nodes.nodes[0].shard_operations
+    cluster.wait_until(lambda: len(operations.health().full) == 3)
+    frontend = cluster.nodes.nodes[0].cluster_frontend
+    assert frontend is not None
+
+    async def disable_objects() -> None:
+        assert frontend.store.shard_map is not None
+        await frontend.submit(CreateGroup("zookeeper", "raft"))  # The last service cannot be disabled.
+        await asyncio.sleep(3)
+        assert (await frontend.submit(DropGroup(frontend.store.shard_map.groups[0]))).problem is None
+
+    cluster.run(0, disable_objects())
+    cluster.wait_until(lambda: not operations.health().full, 5)

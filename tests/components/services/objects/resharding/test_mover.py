@@ -222,7 +222,7 @@ def test_cancelled_reshard_starts_no_other_batch(is_blocked: bool, monkeypatch: 
         cluster.add(0, cell, 1)
     node, locator = cluster.nodes.nodes[0], cluster.frontend(0).locator
     with monkeypatch.context() as patch:
-        patch.setattr(Quota, "has_room_for", lambda *_: not is_blocked)
+        patch.setattr(Quota, "has_room_for", lambda *_, **__: not is_blocked)
         cluster.start_reshard(8)
         cluster.wait_until(lambda: source_stat(cluster, "move_obstacle" if is_blocked else "moved_slots") > 0)
         cluster.run(0, node.shard_operations.cancel_reshard())
