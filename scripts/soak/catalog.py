@@ -7,7 +7,7 @@ from typing import Literal, NamedTuple, TypeAlias, get_args
 
 from quorate.simulation.runtime.plan import OutageKind
 
-FIRST_SEED = 200_000
+FIRST_SEED = 300_000
 """The first seed of the recorded runs. It also identifies the release candidate: a run of any step counts only if it
 was recorded with this value. Add 100,000 for each candidate, so that its seeds are unused."""
 SEED_STRIDE = 1000
