@@ -5,14 +5,17 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
+import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
+import uvloop
 
 from quorate.net.grpc.api import Call, Method, ServerOptions, StreamHandler, StreamingMethod, UnaryMethod
 from quorate.net.grpc.client.channel import Channel
+from quorate.net.grpc.client.connection import ClientConnection
 from quorate.net.grpc.server.connection import ServerConnection
 from quorate.net.grpc.server.server import GrpcServer
 from quorate.net.grpc.status import Code, GrpcError, NotSentError
@@ -631,3 +634,22 @@ def test_simulated_run_is_deterministic(monkeypatch: pytest.MonkeyPatch) -> None
     assert first != other
     assert any("DEADLINE_EXCEEDED" in line for line in first[0])
     assert first[0][-1].endswith(" 39")
+
+
+@pytest.mark.parametrize("iterations", range(6))
+def test_cancelled_connect_writes_nothing_to_its_closed_transport(iterations: int) -> None:
+    """uvloop closes the transport without calling `connection_lost`, and raises an error for a later write."""
+
+    async def work() -> None:
+        loop, errors = asyncio.get_running_loop(), list[object]()
+        loop.set_exception_handler(lambda _, context: errors.append(context))
+        with socket.create_server((LOCALHOST, 0)) as listener:
+            connecting = loop.create_task(loop.create_connection(ClientConnection, *listener.getsockname()))
+            for _ in range(iterations):
+                await asyncio.sleep(0)
+            if not connecting.cancel():
+                connecting.result()[1].abort()
+            await asyncio.sleep(0.01)
+        assert not errors
+
+    run(uvloop.new_event_loop, work())

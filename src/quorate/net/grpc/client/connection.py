@@ -240,7 +240,7 @@ class ClientConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        self.schedule_flush()
+        self._flush()  # If the connect is cancelled, uvloop closes the transport without calling `connection_lost`.
 
     def data_received(self, data: bytes) -> None:
         data = bytes(data)  # asyncio's loop for Windows can pass a bytearray.
