@@ -162,4 +162,16 @@ MUTANTS: Final = (
         (Change(_DECISIONS, "moves = [*self.moves()]", "moves = [*plan_moves(self._layout, held, count, (), ())]"),),
         check=f"{_PLAN_TESTS}::test_drain_is_checked_with_the_targets_that_the_controller_will_choose",
     ),
+    Mutant(
+        "drain_counts_on_filled_target",
+        "A drain is checked with the controller's targets: one that an earlier rebuild fills still counts",
+        (Change(_PLACEMENT, "(not room.is_full(node) or self.room.is_full(node))", "True"),),
+        check=f"{_PLAN_TESTS}::test_drain_of_a_lost_node_does_not_count_on_a_target_that_an_earlier_rebuild_fills",
+    ),
+    Mutant(
+        "rounded_sizes_block_rebuild",
+        "A rebuild obeys only its target's own hard limit: a target that merely seems full takes none",
+        (Change(_PLACEMENT, "not room.is_full(node) or self.room.is_full(node)", "not room.is_full(node)"),),
+        check=f"{_PLAN_TESTS}::test_rebuild_uses_a_node_that_only_rounded_sizes_make_seem_full",
+    ),
 )

@@ -255,7 +255,7 @@ class _Planner:
 
     def _obstacle(self, room: QuotaRoom, node: int, shard: ShardId, is_rebuild: bool) -> str | None:
         """Like `unavailable_reason`, but for a replica of this shard."""
-        has_room = node in self._placement[shard] or room.fits(node, shard, is_rebuild=is_rebuild)
+        has_room = node in self._placement[shard] or self._layout.fits(room, node, shard, is_rebuild)
         return unavailable_reason(self._store, self._health, node) or (None if has_room else _NO_ROOM)
 
     # --- automatic steps ---------------------------------------------------------------------

@@ -111,16 +111,19 @@ class QuotaRoom(NamedTuple):
         more than room to grow, and the lost node may have used the headroom too.
         """
         quota_of, during = self.usage.enforced_quota_bytes, self.during
-        own_bytes, sharing, peers = quota_of([node]), during.sharing(node), during.nodes.get(shard, ())
-        held_bytes = during.used_bytes.get(node, 0)
-        used_bytes = held_bytes + (0 if node in peers else self.shard_bytes.get(shard, 0))
+        own_bytes, peers = quota_of([node]), during.nodes.get(shard, ())
+        used_bytes = during.used_bytes.get(node, 0) + (0 if node in peers else self.shard_bytes.get(shard, 0))
         if is_rebuild:
             return used_bytes <= hard_limit_of(own_bytes)
-        if held_bytes >= quota_of(sharing):
-            return False  # The node will report that it is full.
-        return used_bytes <= min(own_bytes, hard_limit_of(quota_of(sharing.union(peers)))) and all(
+        if self.is_full(node):
+            return False
+        return used_bytes <= min(own_bytes, hard_limit_of(quota_of(during.sharing(node).union(peers)))) and all(
             during.used_bytes[peer] <= hard_limit_of(own_bytes) or self.is_overfilled(peer) for peer in peers
         )
+
+    def is_full(self, node: int) -> bool:
+        """Return whether a node will report a full quota during the moves. Rounded sizes can make it seem so."""
+        return self.during.used_bytes.get(node, 0) >= self.usage.enforced_quota_bytes(self.during.sharing(node))
 
     def is_overfilled(self, node: int) -> bool:
         """Return whether a node will exceed the hard limit that it enforces once the moves have finished."""
@@ -171,6 +174,10 @@ class Layout:
             self._nodes_by_zone.setdefault(location.zone, set()).add(node)
         self.in_leader_zone = {node for node in self.nodes if self._locations[node].zone == f"zone {leader_zone}"}
         self.core = {*self.nodes} - {*data_nodes} if data_nodes else set()
+
+    def fits(self, room: QuotaRoom, node: int, shard: ShardId, is_rebuild: bool) -> bool:
+        """Like `room.fits`, but a node that the moves planned in `room` fill is unavailable, even for a rebuild."""
+        return room.fits(node, shard, is_rebuild=is_rebuild) and (not room.is_full(node) or self.room.is_full(node))
 
     def avoided_nodes(self, nodes: Iterable[int], replica_count: int) -> Collection[int]:
         """Return the core nodes if the shard on `nodes` has enough of them, and the data nodes can take the rest."""
@@ -326,7 +333,7 @@ def _next_repair(
     nodes, loads = draft.placement[shard], draft.loads
     if is_rebuild != any(node in layout.lost for node in nodes) or layout.is_valid(nodes, count, zone_limit):
         return None
-    fits = partial(draft.room.fits, shard=shard, is_rebuild=is_rebuild)
+    fits = partial(layout.fits, draft.room, shard=shard, is_rebuild=is_rebuild)
     kept = sorted({*nodes} & {*layout.nodes}, key=lambda node: (node not in layout.available, loads[node], node))
     others = sorted(filterfalse(nodes.__contains__, layout.available), key=loads.__getitem__)
     others.sort(key=layout.avoided_nodes(nodes, count).__contains__)

@@ -267,6 +267,13 @@ def test_drain_does_not_count_on_a_target_that_an_earlier_move_fills() -> None:
         cluster.command(health, Drain(1))
 
 
+def test_drain_of_a_lost_node_does_not_count_on_a_target_that_an_earlier_rebuild_fills() -> None:
+    cluster = Sharded(4, {0: (1, 2, 3), 1: (1, 2, 3)})
+    health = HEALTHY._replace(lost=frozenset([1]), quota_bytes={4: 100}, shard_bytes={0: 100, 1: 10})
+    with pytest.raises(RefusedError, match=r"shard 1 from node 1 now: node 4 has no room"):
+        cluster.command(health, Drain(1))
+
+
 def test_rebuild_uses_a_node_that_only_rounded_sizes_make_seem_full() -> None:
     cluster = Sharded(4, {0: (2, 3, 4), 1: (1, 2, 3)})
     health = HEALTHY._replace(lost=frozenset([1]), quota_bytes={4: 100}, shard_bytes={0: 100, 1: 10})

@@ -95,13 +95,9 @@ def test_accepted_move_overfills_no_node(scenario: Scenario) -> None:
 
 @given(scenarios)
 def test_accepted_drain_completes(scenario: Scenario) -> None:
-    """A rebuild may fill a node that the drain needs, because redundancy comes first.
-
-    The nodes that were full stay so. Otherwise the planner, which is greedy, may choose targets that pack worse.
-    """
+    """The nodes that were full stay so. Otherwise the planner, which is greedy, may choose targets that pack worse."""
     node, scenario.stay_full = scenario.random.choice(scenario.cluster.nodes()[0]), scenario.view().full
     assume(scenario.cluster.plan(scenario.view(), Drain(node)).command is not None)
     scenario.cluster.apply_ok(Drain(node))
     scenario.settle()
-    may_be_displaced = scenario.lost and scenario.view().full != scenario.stay_full
-    assert may_be_displaced or not any(node in nodes for nodes in scenario.cluster.nodes())
+    assert not any(node in nodes for nodes in scenario.cluster.nodes())
