@@ -133,6 +133,23 @@ def test_all_views_render_and_escape_html_in_both_languages(
     assert not errors
 
 
+def test_pending_search_does_not_undo_a_change_of_the_view(operator: Page) -> None:
+    open_view(operator, "data/etcd")
+    address = operator.get_by_placeholder("Search").evaluate(
+        """(field) => {
+            const original = window.setTimeout;
+            let search;
+            window.setTimeout = (callback) => (search = callback);
+            field.dispatchEvent(new Event("input"));
+            window.setTimeout = original;
+            location.hash = "#/cluster";
+            search();
+            return location.hash;
+        }"""
+    )
+    assert address == "#/cluster"
+
+
 def test_views_and_editor_are_accessible(operator: Page, client: quorate.Client) -> None:
     for replicas in (1, 2):
         client.put("settings/web", json.dumps({"image": "web:1.4", "replicas": replicas}))

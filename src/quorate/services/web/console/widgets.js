@@ -6,6 +6,7 @@ import { t } from "./words.js";
 
 const SEARCH_DEBOUNCE_MS = 250; // delay between the last keystroke and the search
 let searchTimer = 0;
+const viewInAddress = () => location.hash.split(/[/?]/)[1]; // It changes before `state.view` and the page do.
 
 export const button = (label, onclick, properties = {}) =>
   make("button", { type: "button", onclick, ...properties }, label);
@@ -18,7 +19,9 @@ export const choiceButton = (label, name, value, chosen = choice(name)) =>
 export function searchBox(label, { placeholder = label, event = "oninput" } = {}) {
   const apply = ({ target }) => {
     clearTimeout(searchTimer);
-    searchTimer = setTimeout(() => target.isConnected && navigate({ search: target.value }), SEARCH_DEBOUNCE_MS);
+    const view = viewInAddress();
+    const search = () => target.isConnected && view === viewInAddress() && navigate({ search: target.value });
+    searchTimer = setTimeout(search, SEARCH_DEBOUNCE_MS);
   };
   return make("input", { type: "search", value: choice("search"), placeholder, "aria-label": label, [event]: apply });
 }
