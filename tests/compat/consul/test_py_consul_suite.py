@@ -74,7 +74,7 @@ def test_every_test_in_scope_passes(suite: Path, tmp_path: Path, record_property
     command = [sys.executable, "-m", "pytest", "-q", "--tb=short", "--show-capture=no", f"--junit-xml={report}"]
     command += [f"--timeout={scaled(90)}", "-p", "tests.support.consul.py_consul_plugin"]
     command += ["-p", "pytest_timeout", "-p", "pytest_asyncio.plugin"]  # The other plugins are slow to import.
-    command += [f"tests/{module}.py" for module in MODULES]
+    command += [f"--basetemp={tmp_path / 'agents'}", *(f"tests/{module}.py" for module in MODULES)]
     path = os.pathsep.join(filter(None, [str(CACHE / "plugins"), os.environ.get("PYTHONPATH")]))
     environment = {**os.environ, "PYTHONPATH": path, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     result = subprocess.run(command, cwd=suite, env=environment, check=False)

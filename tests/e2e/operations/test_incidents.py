@@ -50,12 +50,12 @@ def spare_clusters() -> Iterator[list[MonitoredCluster]]:
 
 @pytest.fixture
 def site(
-    spare_clusters: list[MonitoredCluster], tmp_path: Path, request: pytest.FixtureRequest
+    spare_clusters: list[MonitoredCluster], tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest
 ) -> Iterator[MonitoredCluster]:
     """A healthy cluster. The next test gets the same one, unless this test fails."""
     failures = request.session.testsfailed
     is_new = not spare_clusters
-    site = MonitoredCluster(tmp_path) if is_new else spare_clusters.pop()
+    site = MonitoredCluster(tmp_path_factory.mktemp("site")) if is_new else spare_clusters.pop()
     request.node.stash[CLUSTERS] = [site.cluster]
     is_reusable = False
     try:
