@@ -24,6 +24,7 @@ class View(NamedTuple):
     """The other nodes have no limit."""
     shard_bytes: Mapping[int, int] = {}
     awaited: frozenset[int] = frozenset()
+    at_quota: frozenset[int] = frozenset()
 
 
 HEALTHY = View(frozenset(range(10)))
@@ -43,7 +44,7 @@ class Sharded(MembershipHarness):
     def plan(self, view: View, request: Request | None = None) -> Plan:
         quotas = dict.fromkeys(view.live, 1 << 60) | {**view.quota_bytes}
         nodes = {node: NodeUsage(quota, shard_bytes=view.shard_bytes) for node, quota in quotas.items()}
-        return plan(self.store, NodeHealth(*view[:4]), Usage(nodes, view.awaited), request)
+        return plan(self.store, NodeHealth(*view[:4], view.at_quota), Usage(nodes, view.awaited), request)
 
     def command(self, view: View, request: Request | None = None) -> Any:
         """Return the planned command. Raises `RefusedError`."""

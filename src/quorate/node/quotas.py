@@ -56,12 +56,8 @@ class QuotaTracker:
         The leader of a shard may not hold this node's other shards. Until the next periodic report, it could
         fill the headroom with new work. A half-empty node whose groups are asleep saves the measurement.
         """
-        quota, own = self._quotas[SHARDED_SERVICE], self._nodes[SHARDED_SERVICE].get(self._node_id)
-        if (
-            own is None
-            or len(own.shard_bytes) < 2
-            or (is_asleep and 2 * sum(own.shard_bytes.values()) < quota.limit_bytes)
-        ):
+        quota, own = self._quotas[SHARDED_SERVICE], self._nodes[SHARDED_SERVICE].get(self._node_id, NodeUsage(0))
+        if len(own.shard_bytes) < 2 or (is_asleep and 2 * sum(own.shard_bytes.values()) < quota.limit_bytes):
             return False
         previous, self._usage_step = self._usage_step, max(64 * quota.measure() // max(quota.own_limit_bytes, 1), 48)
         return previous != self._usage_step
@@ -78,7 +74,7 @@ class QuotaTracker:
     def shard_report(self, terms: dict[int, int], *, can_lead: bool, lacks_snapshot_space: bool) -> ShardReport:
         """Return a report whose sizes are rounded up, so that a replica does not move back and forth."""
         quota = self._quotas[SHARDED_SERVICE]
-        unit_bytes = max(quota.limit_bytes // 1024, 1)
+        unit_bytes = max(quota.usage.enforced_quota_bytes(quota.usage.nodes) // 1024, 1)  # No move changes it.
         sizes = {shard: used + -used % unit_bytes for shard, used in quota.measure_shards().items()}
         return ShardReport(terms, quota.is_reached(), can_lead, lacks_snapshot_space, quota.own_limit_bytes, sizes)
 

@@ -174,4 +174,22 @@ MUTANTS: Final = (
         (Change(_PLACEMENT, "not room.is_full(node) or self.room.is_full(node)", "not room.is_full(node)"),),
         check=f"{_PLAN_TESTS}::test_rebuild_uses_a_node_that_only_rounded_sizes_make_seem_full",
     ),
+    Mutant(
+        "leaving_node_fills_targets",
+        "A lost or draining node can lose its replicas: the nodes that its small quota fills take none",
+        (Change(_CONTROLLER, "at_quota - full_disks", "frozenset()"),),
+        check=f"{_QUOTA_TESTS}::test_node_whose_small_quota_has_filled_the_others_can_be_drained",
+    ),
+    Mutant(
+        "rounding_follows_placement",
+        "Replicas do not move back and forth: a move changes how sizes are rounded",
+        (Change(_TRACKER, "quota.usage.enforced_quota_bytes(quota.usage.nodes)", "quota.limit_bytes"),),
+        check=f"{_QUOTA_TESTS}::test_rounding_of_sizes_does_not_depend_on_the_placement",
+    ),
+    Mutant(
+        "full_node_loses_leader_zone_replica",
+        "Replicas do not move back and forth: one on a full node does not count for the leader zone",
+        (Change(_PLACEMENT, "[*layout.available, *layout.full]", "layout.available"),),
+        check=f"{_PLAN_TESTS}::test_surplus_replicas_are_dropped_if_the_one_in_the_leader_zone_is_on_a_full_node",
+    ),
 )

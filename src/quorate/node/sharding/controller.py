@@ -123,12 +123,12 @@ class PlacementController:
         live = frozenset([self._node_id, *self._live_peers()])
         full_disks = self._disks.full_peers().union([self._node_id] if self._disks.is_full() else [])
         full_disks |= {node for node, report in self.reports.items() if report.lacks_snapshot_space}
-        full = full_disks.union(n for n, each in self.usage().nodes.items() if each.is_full and n in self.reports)
+        at_quota = frozenset(n for n, each in self.usage().nodes.items() if each.is_full and n in self.reports)
         delay_ms = 1000 * self._config.placement.rebuild_delay_s
         downtimes_ms = {node: downtime_ms for node, downtime_ms in self._downtime_ms.items() if node not in live}
         lost = frozenset(node for node, downtime_ms in downtimes_ms.items() if 0 < delay_ms <= downtime_ms)
         down = lost.union(node for node, downtime_ms in downtimes_ms.items() if downtime_ms >= MOVE_TARGET_TIMEOUT_MS)
-        return NodeHealth(live, full, down | full_disks, lost)
+        return NodeHealth(live, at_quota | full_disks, down | full_disks, lost, at_quota - full_disks)
 
     def usage(self) -> Usage:
         """Return the members' storage usage. A member that has just connected gets a few seconds to report its own."""
@@ -192,7 +192,7 @@ class PlacementController:
                     delay_ms // 1000,
                 )
         avoided = [node for node, backoff in self._backoffs.items() if now_ms < backoff.until_ms]
-        return health._replace(full=health.full.union(avoided))
+        return health._replace(full=health.full.union(avoided), at_quota=health.at_quota.difference(avoided))
 
     def _move_replicas(self, frontend: ClusterFrontend, now_ms: int) -> None:
         store, health, usage = self._store, self._avoid_full_targets(self.health(), now_ms), self.usage()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
-from functools import cached_property, reduce
+from functools import reduce
 from typing import Final, NamedTuple
 
 from quorate.services.common.quota import Usage
@@ -54,6 +54,8 @@ class NodeHealth(NamedTuple):
     """The nodes for which a move does not wait, because their disk is full or they have been unreachable for long."""
     lost: frozenset[int] = frozenset()
     """The nodes that have been unreachable for so long that their replicas are rebuilt elsewhere."""
+    at_quota: frozenset[int] = frozenset()
+    """Those of `full` whose disks have room."""
 
 
 class Reshard(NamedTuple):
@@ -137,30 +139,31 @@ class _Planner:
 
     def __init__(self, store: ClusterStore, health: NodeHealth, usage: Usage, draining: Collection[int]) -> None:
         """`draining` are the nodes to treat as if they were being drained already."""
-        self._store, self._health, self._usage = store, health, usage
+        self._store = store
         self._draining = {*store.sharding.draining, *draining}
         self._by_shard = replica_sets(store)
         self._placement = {shard: each.nodes for shard, each in self._by_shard.items()}
         """The nodes of each shard, as they will be once the moves in progress have finished."""
-
-    @cached_property
-    def _layout(self) -> Layout:
-        return self._build_layout(self._draining | self._health.lost)
+        # Neither the quota nor the usage of a node that is leaving may prevent the moves of its replicas.
+        leaving, quota_of = self._draining | health.lost, usage.enforced_quota_bytes
+        during = {shard: [*{*each.nodes, *each.reached_nodes} - leaving] for shard, each in self._by_shard.items()}
+        after = {shard: [*{*nodes} - leaving] for shard, nodes in self._placement.items()}
+        self._room = room = QuotaRoom(usage, usage.shard_bytes(health.live)).with_replicas(during, after)
+        raised = [node for node in health.at_quota if quota_of(leaving) < quota_of(room.during.sharing(node))]
+        self._health = health._replace(full=health.full - {node for node in raised if not room.is_full(node)})
+        self._layout = self._build_layout(leaving)
 
     def _build_layout(self, leaving: set[int]) -> Layout:
         """Return the nodes that may hold replicas. A voter that lost its data keeps its replicas during the resync."""
         store, health = self._store, self._health
         placed = {node for nodes in self._placement.values() for node in nodes}
         nodes = [node for node, member in store.members.items() if member.voter or node in placed]
-        # Neither the quota nor the usage of a node that is leaving may prevent the moves of its replicas.
-        during = {shard: [*{*each.nodes, *each.reached_nodes} - leaving] for shard, each in self._by_shard.items()}
-        after = {shard: [*{*nodes} - leaving] for shard, nodes in self._placement.items()}
         return Layout(
             {node: store.sharding.labels.get(node, NodeLabels()) for node in nodes if node not in leaving},
             [node for node in nodes if unavailable_reason(store, health, node) is None],
             store.sharding.leader_zone,
             store.data_nodes,
-            room=QuotaRoom(self._usage, self._usage.shard_bytes(health.live)).with_replicas(during, after),
+            room=self._room,
             full=health.full & health.live,
             lost=health.lost,
             without_quorum={shard for shard, nodes in self._placement.items() if self._quorum_problem(shard, nodes)},

@@ -339,7 +339,7 @@ def _next_repair(
     others.sort(key=layout.avoided_nodes(nodes, count).__contains__)
     chosen = layout.fill([], chain(kept, filter(fits, others)), count, zone_limit)
     if layout.in_leader_zone.isdisjoint(chosen):
-        in_zone = layout.in_leader_zone.intersection(layout.available)
+        in_zone = layout.in_leader_zone.intersection([*layout.available, *layout.full])
         leaders = [node for node in (*kept, *others) if node in in_zone and (node in nodes or fits(node))]
         chosen = [*chosen[: count - 1], leaders[0]] if leaders else chosen
     target = next((node for node in chosen if node not in nodes), None)

@@ -21,6 +21,7 @@ from quorate.services.membership.commands import (
     Resync,
     SetLabels,
     SetLeaderZone,
+    StartReshard,
     UpdateAddresses,
 )
 from quorate.services.membership.safety_check import assess_change
@@ -272,6 +273,30 @@ def test_drain_of_a_lost_node_does_not_count_on_a_target_that_an_earlier_rebuild
     health = HEALTHY._replace(lost=frozenset([1]), quota_bytes={4: 100}, shard_bytes={0: 100, 1: 10})
     with pytest.raises(RefusedError, match=r"shard 1 from node 1 now: node 4 has no room"):
         cluster.command(health, Drain(1))
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_node_that_is_full_only_by_the_quota_of_a_leaving_node_takes_its_replicas(is_lost: bool) -> None:
+    cluster, full = Sharded(4, {0: (1, 2, 3), 1: (1, 3, 4)}), frozenset([1, 2, 3, 4])
+    health = HEALTHY._replace(full=full, quota_bytes=ONE_SMALL_QUOTA, shard_bytes={0: 100, 1: 100})
+    with pytest.raises(RefusedError, match="node 4 is full"):  # Its disk is.
+        cluster.command(health, Drain(1))
+    health = health._replace(at_quota=full, lost=frozenset([1] if is_lost else []))
+    if not is_lost:
+        cluster.apply_ok(cluster.command(health, Drain(1)))
+    assert settle(cluster, health) == [(2, 3, 4)] * 2
+
+
+def test_surplus_replicas_are_dropped_if_the_one_in_the_leader_zone_is_on_a_full_node() -> None:
+    cluster = Sharded(4)
+    cluster.apply_ok(StartReshard(0, 1, "objects", 2, 1, {0: (1, 2, 3), 1: (4,)}))
+    cluster.finish()
+    for node in range(1, 5):
+        cluster.apply_ok(
+            SetLabels(node, incarnation_of(node), NodeLabels("h", "a") if node > 2 else NodeLabels("", "b"))
+        )
+    cluster.apply_ok(SetLeaderZone("a"))
+    assert settle(cluster, HEALTHY._replace(full=frozenset([3]))) == [(3,), (4,)]
 
 
 def test_rebuild_uses_a_node_that_only_rounded_sizes_make_seem_full() -> None:

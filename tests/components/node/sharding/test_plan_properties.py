@@ -31,9 +31,11 @@ class Scenario:
         self.down = self.lost.union(random.sample(self.members, random.choice([0, 0, 0, 1])))
         self.stay_full = frozenset[int]()
 
-    def usage(self) -> dict[int, tuple[int, int]]:
+    def usage(self, *, counts_leaving: bool = False) -> dict[int, tuple[int, int]]:
         """Return the used bytes and the enforced quota of each node that stays, once the running moves have ended."""
-        staying = {*self.members} - self.lost - {*self.cluster.store.sharding.draining}
+        staying = {*self.members}.difference(
+            () if counts_leaving else {*self.lost, *self.cluster.store.sharding.draining}
+        )
         holders = [staying.intersection(nodes) for nodes in self.cluster.nodes()]
         return {
             node: (
@@ -47,9 +49,10 @@ class Scenario:
         return {node for node, (used, quota) in self.usage().items() if used > quota * 9 // 8}
 
     def view(self) -> View:
-        full = frozenset(node for node, (used, quota) in self.usage().items() if used >= quota) - self.down
-        full |= self.stay_full
-        return View(frozenset(self.members) - self.down, full, self.lost, self.lost, self.quota_bytes, self.shard_bytes)
+        """A node still enforces the quota of a leaving node with which it shares a shard."""
+        live, usage = frozenset(self.members) - self.down, self.usage(counts_leaving=True)
+        full = live.intersection(node for node, (used, quota) in usage.items() if used >= quota) | self.stay_full
+        return View(live, full, self.lost, self.lost, self.quota_bytes, self.shard_bytes, at_quota=full)
 
     def apply(self, command: PlaceShard, is_rebuild: bool) -> None:
         """Start a move, and check that it overfills no node. A rebuild obeys only its target's own hard limit."""

@@ -144,10 +144,33 @@ def test_high_usage_of_several_shards_is_reported_at_once() -> None:
 
 def test_reported_sizes_of_shards_are_rounded_up() -> None:
     cluster = sharded_cluster(3, 2, quota_bytes=1_024_000)
-    cluster.shard(1).context.config.quota.own_limit_bytes = 1 << 30  # The enforced quota sets the unit.
+    cluster.shard(1).context.config.quota.own_limit_bytes = 1 << 30  # The smallest quota sets the unit.
     cluster.shard(1).context.config.quota.measure_shards = lambda: {0: 1_001, 1: 2_000}
     cluster.sleep(1)
     assert cluster.shard(0).context.config.quota.usage.nodes[1].shard_bytes == {0: 2_000, 1: 2_000}
+
+
+def test_rounding_of_sizes_does_not_depend_on_the_placement() -> None:
+    """Otherwise a move would change the sizes for which it was planned, and the replica could move back."""
+    cluster = sharded_cluster(6, 2, quota_bytes=2_048_000)
+    cluster.wait_until(lambda: cluster.replicas(0).keys().isdisjoint(cluster.replicas(1)))
+    (node, replica), (_, other) = (next(iter(cluster.replicas(shard).items())) for shard in (0, 1))
+    other.context.config.quota.own_limit_bytes = 1_024_000
+    replica.context.config.quota.measure_shards = lambda: {0: 1}
+    cluster.sleep(10)
+    assert other.context.config.quota.usage.nodes[node].shard_bytes == {0: 1_000}
+
+
+def test_node_whose_small_quota_has_filled_the_others_can_be_drained() -> None:
+    cluster = sharded_cluster(4, 8, quota_bytes=3_000_000)
+    operations = cluster.nodes.nodes[0].shard_operations
+    for cell in CELLS:
+        assert cluster.run(0, cluster.frontend(0).call(cell, "grow", b'{"bytes": 4000}')).problem is None
+    next(each[3] for each in map(cluster.replicas, range(8)) if 3 in each).context.config.quota.own_limit_bytes = 4000
+    cluster.wait_until(lambda: len(operations.health().full) == 4)
+    cluster.run(0, operations.drain(3))
+    cluster.wait_until(lambda: not any(3 in cluster.replicas(shard) for shard in range(8)))
+    cluster.wait_until(lambda: cluster.add(0, PEARS, 1).problem is None)
 
 
 def test_full_node_stops_no_shard_while_it_is_down() -> None:
