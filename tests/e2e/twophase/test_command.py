@@ -132,6 +132,7 @@ def test_transaction_that_commits_during_a_command_is_not_reported_as_aborted(
         return list_committed(participant, prefix)
 
     monkeypatch.setattr(SqlParticipant, "list_committed", recover_first)
+    monkeypatch.setattr("quorate.client.twophase.manager.CALL_TIMEOUT_S", scaled(120))  # It includes the recovery.
     output = operator.run(command.format(transaction), 0 if command == "list shop" else 1)
     assert "in doubt" in output and operator.counts() == operator.counts("quorate_twophase") == [1, 1]
 

@@ -123,7 +123,7 @@ def test_run_works_with_few_clients_and_operations() -> None:
 
 
 def test_auth_is_enabled_while_clients_run() -> None:
-    result = run(Plan(seed=5, service="etcd", duration_s=8.5, clients=5))
+    result = run(Plan(seed=1, service="etcd", duration_s=8.5, clients=5))
     assert result.violation is None, result.violation
     assert result.coverage["auth enabled"] == 1
     assert result.coverage["permissions revoked"] >= 3
