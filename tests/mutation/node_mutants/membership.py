@@ -250,4 +250,15 @@ from quorate.consensus.api.quorums import Majority
         (Change(_PEER_ADMISSION, "if reason is not None:", "if False:"),),
         check="liveness",
     ),
+    Mutant(
+        "dial_only_members_of_snapshot",
+        "A majority elects a leader: after a restart, a node dials only the members in its snapshot",
+        (
+            Change(
+                "quorate.node.groups.manager", "set_recovered_members(latest_members)", "set_recovered_members(None)"
+            ),
+        ),
+        check="tests/components/node/membership/test_member_changes.py"
+        "::test_members_that_joined_after_the_last_snapshot_form_a_quorum_after_a_restart",
+    ),
 )

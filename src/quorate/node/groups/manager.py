@@ -112,8 +112,7 @@ class GroupManager:
             if replica is not None and metadata.shard_of(replica.record.group) == FIRST_SHARD
         ]
         await router_set.load(data_dir.local_logs, first_shards)
-        if router_set.routers:
-            self._admission.set_recovered_members(latest_members)
+        self._admission.set_recovered_members(latest_members)
         # Modify the data directory only after everything has loaded successfully.
         data_dir.enable_writes()
         if metadata.is_first_start:

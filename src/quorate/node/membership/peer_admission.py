@@ -126,7 +126,7 @@ class PeerAdmission:
         self.recovered_members: ClusterStore | None = None
         """The membership at the end of the recovered log, until the cluster group has caught up after a restart.
 
-        Without a quorum, the store stays at its snapshot, but the routers must still reach the later members.
+        Without a quorum, the store stays at its snapshot, but elections and routers must reach the later members.
         """
         self.lost_incarnations: dict[str, NodeId] = {}
         """The data directories that a shard recovery has fenced. Unlike the store, this survives a restart."""

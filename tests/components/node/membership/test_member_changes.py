@@ -89,6 +89,31 @@ def test_cluster_grows_from_one_node_to_three_and_shrinks_back() -> None:
     cluster.assert_no_writes_lost()
 
 
+@pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])
+def test_members_that_joined_after_the_last_snapshot_form_a_quorum_after_a_restart(protocol: str) -> None:
+    """Without a leader, the cluster store stays at its snapshot, in which neither node has heard of the other."""
+    cluster = ZooKeeperCluster(1, 0, spares=2, protocol=protocol)
+    cluster.start_all()
+
+    async def take_snapshots() -> None:
+        cluster.nodes[0].snapshotter.request_all()
+
+    cluster.pass_time(1)
+    cluster.run(take_snapshots())
+    cluster.pass_time(1)
+    cluster.kill(0)  # The restart discards the entries before the snapshot, so the new members must install it.
+    cluster.start_all()
+    for node in (1, 2):
+        cluster.start(node)
+        cluster.change_membership(Add(0, node, cluster.peer_address(node)))
+        cluster.change_membership(Promote(0, node))
+    for node in range(3):
+        cluster.kill(node)
+    for node in (1, 2):
+        cluster.start(node)
+    assert cluster.wait_for_leader() in (1, 2)
+
+
 def test_leader_can_be_replaced() -> None:
     cluster = ClusterUnderLoad()
     leader = cluster.wait_for_leader()
