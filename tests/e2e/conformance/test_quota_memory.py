@@ -75,6 +75,7 @@ def test_overwrites_at_a_nearly_full_quota_need_less_than_twice_as_much_memory(
     idle_bytes = driver.node.resident_bytes()
     driver.free_deleted_entries()
     clients[0].create_many(keys[1:], value)
+    clients = [driver.connect(driver.root) for _ in clients]  # The node may have closed the idle ones by now.
     if is_disk_slow:
         (tmp_path / "slow").touch()
 

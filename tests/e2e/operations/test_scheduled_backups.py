@@ -97,8 +97,13 @@ def wait_for_backup(node: Node, after_s: float = 0) -> None:
     eventually(lambda: backup_status(node)["last_success_s"] > after_s, "the node knows a new backup", every_s=0.2)
 
 
-def wait_for_problem(node: Node, text: str) -> None:
-    eventually(lambda: text in (backup_status(node)["problem"] or ""), f"the node reports {text!r}", every_s=0.2)
+def wait_for_problem(cluster: Cluster, text: str) -> None:
+    """Look for the leader each time, because one that stalls on a busy machine hands its leadership over."""
+
+    def is_reported() -> bool:
+        return text in (backup_status(cluster_leader(cluster))["problem"] or "")
+
+    eventually(is_reported, f"the leader reports {text!r}", every_s=0.2)
 
 
 def cluster_leader(cluster: Cluster) -> Node:
@@ -149,7 +154,7 @@ def test_backup_in_s3_is_restored_and_outlives_an_outage(make_cluster: MakeClust
         wait_for_backup(node, max(time.time(), backup_status(node)["last_success_s"]))
 
     seaweed.process.send(signal.SIGSTOP)  # It still accepts connections, and never responds.
-    wait_for_problem(node, "timed out")
+    wait_for_problem(original, "timed out")
     assert read_tree(original) == expected
     assert_alerts(original, BOTH_ALERTS)
     assert "backups are FAILING on node 0" in succeed(original.command("status"))
@@ -207,29 +212,29 @@ def test_alerts_fire_if_no_backup_ever_succeeded(make_cluster: MakeCluster) -> N
     require_modules("s3fs")
     section = {"destination": "s3://backups", "s3_endpoint": "http://127.0.0.1:1", "timeout_s": 3}
     cluster = make_cluster(1, {"backup": section}).start()
-    wait_for_problem(cluster.nodes[0], "s3://backups")
+    wait_for_problem(cluster, "s3://backups")
     assert_alerts(cluster, BOTH_ALERTS)
     assert "last backup: NONE" in succeed(cluster.command("status"))
 
 
 def test_full_disk_deletes_nothing_and_alerts_after_a_failover(make_cluster: MakeCluster, small_disk: Path) -> None:
     cluster = make_cluster(3, {"backup": {"destination": str(small_disk), "interval_s": 2, "keep": 1}}).start()
-    wait_for_backup(leader := cluster_leader(cluster))
+    wait_for_backup(cluster_leader(cluster))
     client = cluster.client()
     for number in range(6):
         client.create(f"/{number}", random.randbytes(800_000))
-    wait_for_problem(leader, "No space left on device")
+    wait_for_problem(cluster, "No space left on device")
     saved = {path: path.read_bytes() for path in small_disk.glob("*.quorate")}
     assert len(saved) == 1
     assert_alerts(cluster, BOTH_ALERTS)
 
-    leader.kill()
-    wait_for_problem(leader := cluster_leader(cluster), "No space left on device")
+    cluster_leader(cluster).kill()
+    wait_for_problem(cluster, "No space left on device")
     assert_alerts(cluster, BOTH_ALERTS)
     assert {path: path.read_bytes() for path in small_disk.glob("*.quorate")} == saved
 
     subprocess.run(["mount", "-o", "remount,size=32m", small_disk], check=True)
-    wait_for_backup(leader, time.time())
+    wait_for_backup(leader := cluster_leader(cluster), time.time())
     assert backup_status(leader)["problem"] is None and not saved.keys() & {*small_disk.iterdir()}
 
 
