@@ -83,11 +83,12 @@ fast-tests: $(VENV)/.stamp-imported
 	$(PYTEST) $(FAST_TESTS) $(ARGS)
 
 # If the variable CI is set, this target installs the external programs, and a missing one fails its tests.
+# Three workers saturate two CPUs here, because idle clusters and browsers also use them.
 .PHONY: integration
 integration: $(VENV)/.stamp-integration
 	@$(MAKE) --no-print-directory --jobs=2 compile $(if $(CI),peers)
 	QUORATE_COMPILED=yes QUORATE_TEST_FORK=$${QUORATE_TEST_FORK:-yes} $(if $(CI),QUORATE_REQUIRE_PROGRAMS=yes) \
-		$(PYTEST) -m 'integration and not soak' $(ARGS)
+		$(PYTEST) -n 3 -m 'integration and not soak' $(ARGS)
 
 .PHONY: coverage
 coverage: $(VENV)/.stamp-dev
