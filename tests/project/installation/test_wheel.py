@@ -92,13 +92,16 @@ def test_examples_run_as_documented(path: Path, python: Path) -> None:
 
 
 def test_examples_pass_strict_type_checking(python: Path, tmp_path: Path) -> None:
-    # The README takes these names from the reader's application. This environment has no SQLAlchemy.
-    (tmp_path / "README.py").write_text("from typing import Any\nstock_engine: Any\npayments_engine: Any\n")
-    (tmp_path / "sqlalchemy.pyi").write_text("from typing import Any\ntext: Any\n")
+    """Each page has its own directory, because several have a `tasks.py`."""
+    options = ["--strict", "--config-file=", f"--cache-dir={tmp_path / 'cache'}", f"--python-executable={python}"]
     for path in WHEEL_PAGES:
+        (directory := tmp_path / path.stem).mkdir()
+        # The README takes these names from the reader's application. This environment has no SQLAlchemy.
+        (directory / "README.py").write_text("from typing import Any\nstock_engine: Any\npayments_engine: Any\n")
+        (directory / "sqlalchemy.pyi").write_text("from typing import Any\ntext: Any\n")
         for block in Page(path).blocks:
             if block.language == "python":
-                file = tmp_path / (block.file or f"{path.stem.replace('-', '_')}.py")
+                file = directory / (block.file or f"{path.stem.replace('-', '_')}.py")
                 with file.open("x" if block.file else "a", encoding="utf-8") as output:
                     output.write(block.code)
-    run(sys.executable, "-m", "mypy", "--strict", "--config-file=", "--python-executable", python, ".", cwd=tmp_path)
+        run(sys.executable, "-m", "mypy", *options, ".", cwd=directory)
