@@ -261,4 +261,11 @@ from quorate.consensus.api.quorums import Majority
         check="tests/components/node/membership/test_member_changes.py"
         "::test_members_that_joined_after_the_last_snapshot_form_a_quorum_after_a_restart",
     ),
+    Mutant(
+        "drop_node_with_only_replica",
+        "A replacement finishes: the cluster group drops a node that has yet to hand over a shard's only replica",
+        (Change("quorate.node.membership.reconciler", "leaving >= {*replica_set.reached_nodes}", "False"),),
+        check="tests/components/node/sharding/test_controller.py"
+        "::test_node_that_was_down_during_its_replacement_hands_over_the_only_replica_of_a_shard",
+    ),
 )

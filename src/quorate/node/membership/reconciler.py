@@ -40,7 +40,7 @@ from quorate.services.membership.commands import (
     VersionReached,
     encode,
 )
-from quorate.services.membership.directory import GroupRecord
+from quorate.services.membership.directory import GroupRecord, ReplicaSet
 from quorate.services.membership.frontend import ClusterFrontend
 from quorate.services.membership.sharding import replica_sets
 from quorate.services.membership.store import ClusterStore, MembershipResult
@@ -151,7 +151,9 @@ class MembershipReconciler:
         elif replica.configuration().version <= target_version:
             self._quiescence.keep_awake(group.group_id)
             target = store.group_configuration(group.group_id)
-            if self._space.can_change_voters(group, target.voters):
+            if group.group_id == CLUSTER_GROUP and any(map(self._needs_leaving_node, replica_sets(store).values())):
+                reason = "a leaving node has a shard's only replica, and must learn from this group to hand it over"
+            elif self._space.can_change_voters(group, target.voters):
                 change = ChangeMembers(target, tuple(self._best_successors(group, target.voters)))
                 rejection = self._driver.step(group.group_id, change).rejected
                 reason = "" if rejection is None or rejection is Rejection.CHANGE_IN_PROGRESS else rejection.value
@@ -159,17 +161,16 @@ class MembershipReconciler:
                 reason = "too few of its voters have the disk space to catch up; delete data or grow their volumes"
             self._log_rejection(group, target_version, reason)
 
+    def _needs_leaving_node(self, replica_set: ReplicaSet) -> bool:
+        leaving = self._store.leaving.keys()
+        return not leaving.isdisjoint(replica_set.replica_ids) and leaving >= {*replica_set.reached_nodes}
+
     def _log_rejection(self, group: ReplicatedGroup, version: int, reason: str) -> None:
         """Log why a group cannot move to the target configuration, once for each version and reason."""
         if reason and self._logged_rejections.get(group.group_id) != (version, reason):
             self._logged_rejections[group.group_id] = (version, reason)
-            _log.info(
-                "group %d (%s): waiting to move to membership version %d: %s",
-                group.group_id,
-                group.service_name,
-                version,
-                reason,
-            )
+            message = "group %d (%s): waiting to move to membership version %d: %s"
+            _log.info(message, group.group_id, group.service_name, version, reason)
 
     # --- as leader of the cluster group ------------------------------------------------------
 

@@ -39,14 +39,21 @@ class PlacedCluster(MultiGroupCluster):
     """A cluster that has been resharded. The test records the slot moves itself, because the shards hold no slots."""
 
     def __init__(
-        self, nodes: int, shards: int, *, spares: int = 0, zones: str = "", rebuild_delay_s: int = 300
+        self,
+        nodes: int,
+        shards: int,
+        *,
+        spares: int = 0,
+        zones: str = "",
+        rebuild_delay_s: int = 300,
+        replicas: int | None = None,
     ) -> None:
         self.zones, self.rebuild_delay_s = zones, rebuild_delay_s
         super().__init__(nodes, spares=spares)
         self.find_service = lambda node, name: HostedService(0, SERVICE)
         self.execute(CreateGroup(SHARDED_SERVICE, "raft"))
         self.wait_for(lambda: len(self.store.sharding.labels) == min(nodes, len(zones)) or None)
-        self.request(lambda operations: operations.reshard(shards))
+        self.request(lambda operations: operations.reshard(shards, replicas))
         while self.store.shard_map is not None and (move := self.store.shard_map.next_move()) is not None:
             self.execute(FinishSlotMove(move))
         for group in self.shard_groups():
@@ -144,6 +151,18 @@ def test_dead_node_is_removed_or_replaced() -> None:
     cluster.start_and_wait(4)
     cluster.settle(lambda: cluster.loads() == dict.fromkeys((0, 1, 4), 4))
     assert cluster.store.voters == [0, 1, 4]
+
+
+def test_node_that_was_down_during_its_replacement_hands_over_the_only_replica_of_a_shard() -> None:
+    cluster = PlacedCluster(3, 3, spares=1, replicas=1)
+    cluster.kill(2)
+    cluster.execute(Add(0, 3, cluster.peer_address(3), replaces=2))
+    cluster.start_and_wait(3)
+    cluster.wait_for(lambda: 2 in cluster.store.leaving or None)
+    cluster.pass_time(5)
+    cluster.start(2)
+    cluster.settle(lambda: 2 in cluster.exit_errors)
+    assert cluster.loads() == dict.fromkeys((0, 1, 3), 1)
 
 
 @pytest.mark.parametrize("is_wiped", [False, True])
