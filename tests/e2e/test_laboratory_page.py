@@ -310,7 +310,8 @@ def test_actions_wait_for_a_stopped_server_in_order(page: Page) -> None:
     assert page.url.endswith("actions=crash:1,step,crash:2")
 
 
-def test_immediate_reload_loses_no_action(page: Page) -> None:
+@pytest.mark.parametrize("is_address_late", [False, True])
+def test_immediate_reload_loses_no_action(page: Page, is_address_late: bool) -> None:
     press(page, *["ArrowRight"] * 35)
     click(page, "Crash node 1")
     assert page.url.endswith("actions=step:35,crash:1")
@@ -318,6 +319,8 @@ def test_immediate_reload_loses_no_action(page: Page) -> None:
     page.route("**/-/view", lambda route: None, times=1)
     with page.expect_request("**/-/view"):
         page.get_by_role("button", name="Crash node 2").click()
+    if is_address_late:  # The delayed step reaches the address after the browser has chosen the one to reload.
+        page.evaluate("addEventListener('beforeunload', () => history.replaceState(null, '', `${location},step`))")
     page.reload()
     wait_for_link(page, "actions=step:35,crash:1,step,crash:2$")
 

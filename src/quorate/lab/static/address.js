@@ -55,11 +55,12 @@ export function followAddress(navigate) {
   });
 }
 
-/** Save `current()` when the reader leaves. Return the value that was saved at this address in this tab, if any. */
+/** Save `current()` when the reader leaves. Return what this tab saved at this address, or just before a reload. */
 export function keepOverReload(name, current) {
   const key = `quorate-${name}`;
   const save = () => sessionStorage.setItem(key, JSON.stringify([host.location.hash, current()]));
   addEventListener("pagehide", () => withStorage(save));
   const [address, value] = withStorage(() => JSON.parse(sessionStorage.getItem(key))) ?? [];
-  return address === host.location.hash ? value : undefined;
+  const [navigation] = /** @type {PerformanceNavigationTiming[]} */ (performance.getEntriesByType("navigation"));
+  return address === host.location.hash || navigation?.type === "reload" ? value : undefined;
 }
