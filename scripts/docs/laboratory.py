@@ -67,6 +67,8 @@ MSGSPEC = Package(
     ),
 )
 PYODIDE_FILES = ("pyodide.mjs", "pyodide.asm.mjs", "pyodide.asm.wasm", "python_stdlib.zip", "pyodide-lock.json")
+LAZY_EXPORTS = (PACKAGE_DIR / "__init__.py", PACKAGE_DIR / "simulation" / "__init__.py")
+"""The browser gets these files empty. They only export names, with `lazy` imports, which Python 3.14 cannot parse."""
 
 LIST_IMPORTS = """
 import sys, msgspec
@@ -158,7 +160,7 @@ def source_archive(scenarios: Sequence[str]) -> bytes:
     with zipfile.ZipFile(buffer := io.BytesIO(), "w") as archive:
         for path in sorted([*sources, *PACKAGE_DIR.glob("player/zh/*.json")]):
             entry = zipfile.ZipInfo(path.relative_to(PACKAGE_DIR.parent).as_posix())  # Its date is fixed.
-            archive.writestr(entry, path.read_bytes(), zipfile.ZIP_DEFLATED)
+            archive.writestr(entry, b"" if path in LAZY_EXPORTS else path.read_bytes(), zipfile.ZIP_DEFLATED)
     return buffer.getvalue()
 
 

@@ -66,16 +66,10 @@ def imports_of(module: Module, modules: Mapping[str, Module] = MODULES) -> Itera
     """Yield the name and line number of every import in `module`.
 
     `from quorate.a import b` counts as `quorate.a.b` if that is a module, and as `quorate.a` otherwise. Imports under
-    `TYPE_CHECKING` count too, except in the root package, which every module imports.
+    `TYPE_CHECKING` count too. So do lazy ones, except in the root package, which every module imports.
     """
-    type_checking_nodes = {
-        candidate
-        for node in module.statements
-        if module.name == "quorate" and isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
-        for candidate in ast.walk(node)
-    }
     for node in module.statements:
-        if node in type_checking_nodes:
+        if module.name == "quorate" and getattr(node, "is_lazy", False):
             continue
         if isinstance(node, ast.Import):
             yield from ((alias.name, node.lineno) for alias in node.names)

@@ -18,33 +18,15 @@ The names in `__all__` test your own code in the simulator, and check histories 
 is imported on first use, so that importing one sub-package does not load the whole server.
 """
 
-from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from quorate.checking.history import HistoryError, JsonValue, Operation, OperationValidator, read_json_lines
-    from quorate.checking.linearizability import CheckResult, Verdict, check
-    from quorate.checking.models import IMPOSSIBLE, MODELS, Action, Model
-    from quorate.simulation.harness.history import ClientHistory, OpenOperation
-    from quorate.simulation.harness.state_machine_client import StateMachineClient
-    from quorate.simulation.harness.workload import ClientWorld
-    from quorate.simulation.user.byte_statemachine import ByteStateMachine
-    from quorate.simulation.user.replicated import CommandClient
-    from quorate.simulation.user.runner import Simulate
-
-_NAMES_BY_MODULE: Final = MappingProxyType(
-    {
-        "quorate.checking.history": ("HistoryError", "JsonValue", "Operation", "OperationValidator", "read_json_lines"),
-        "quorate.checking.linearizability": ("CheckResult", "Verdict", "check"),
-        "quorate.checking.models": ("IMPOSSIBLE", "MODELS", "Action", "Model"),
-        "quorate.simulation.harness.history": ("ClientHistory", "OpenOperation"),
-        "quorate.simulation.harness.state_machine_client": ("StateMachineClient",),
-        "quorate.simulation.harness.workload": ("ClientWorld",),
-        "quorate.simulation.user.byte_statemachine": ("ByteStateMachine",),
-        "quorate.simulation.user.replicated": ("CommandClient",),
-        "quorate.simulation.user.runner": ("Simulate",),
-    }
-)
+lazy from quorate.checking.history import HistoryError, JsonValue, Operation, OperationValidator, read_json_lines
+lazy from quorate.checking.linearizability import CheckResult, Verdict, check
+lazy from quorate.checking.models import IMPOSSIBLE, MODELS, Action, Model
+lazy from quorate.simulation.harness.history import ClientHistory, OpenOperation
+lazy from quorate.simulation.harness.state_machine_client import StateMachineClient
+lazy from quorate.simulation.harness.workload import ClientWorld
+lazy from quorate.simulation.user.byte_statemachine import ByteStateMachine
+lazy from quorate.simulation.user.replicated import CommandClient
+lazy from quorate.simulation.user.runner import Simulate
 
 __all__ = [
     "IMPOSSIBLE",
@@ -67,19 +49,3 @@ __all__ = [
     "check",
     "read_json_lines",
 ]
-
-
-def __dir__() -> list[str]:
-    """Include the lazily imported names, so that tab completion finds them."""
-    return sorted({*globals(), *__all__})
-
-
-if not TYPE_CHECKING:  # a type checker that saw `__getattr__` would accept every misspelled name
-
-    def __getattr__(name: str) -> Any:
-        from importlib import import_module
-
-        for module, names in _NAMES_BY_MODULE.items():
-            if name in names:
-                return getattr(import_module(module), name)
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

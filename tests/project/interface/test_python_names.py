@@ -11,7 +11,6 @@ from typing import ParamSpec, TypeVar
 import pytest
 from griffe import Attribute, Class, Expr, ExprName, Function, Object
 
-import quorate
 from scripts.docs.python_api import public_members
 from tests.project.interface.python_names import (
     PUBLIC_MODULES,
@@ -39,7 +38,6 @@ def test_type_checkers_and_the_interpreter_see_the_same_names() -> None:
         assert pkgutil.resolve_name(":".join(path.rsplit(".", 1))) is getattr(
             importlib.import_module(item.module.path), item.name
         ), path
-    assert sorted(quorate._MODULE_BY_NAME) == sorted(quorate.__all__)
 
 
 def test_stability_page_lists_the_public_modules() -> None:
