@@ -3,41 +3,21 @@
 from __future__ import annotations
 
 import tracemalloc
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-import quorate
 from quorate.node.config.config import load_config, render_config
 from quorate.node.disaster_recovery import inspect_backup
 from quorate.node.replication.messages import REPORT_INTERVAL_MS
-from tests.support.e2e import documents
-from tests.support.e2e.cluster import Cluster, Node, eventually, fail, pause, succeed
+from tests.support.e2e.cluster import eventually, fail, pause, succeed
 from tests.support.e2e.cluster import quorate as run_quorate
+from tests.support.e2e.document_cluster import QUOTA_BYTES, SETTINGS, TEXT_BYTES, connect, replica_counts, set_quota
 from tests.support.e2e.documents import Document, Visits, fill
-from tests.support.e2e.shards import CHANGE_TIMEOUT_S, change, shard_list
+from tests.support.e2e.shards import CHANGE_TIMEOUT_S, change
 from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("new_interpreters")]
-
-SETTINGS = {"objects": {"code": documents.__file__}}
-QUOTA_BYTES = 2 << 20
-TEXT_BYTES = 10_000
-
-
-def connect(cluster: Cluster) -> quorate.Objects:
-    urls = [f"http://{node.config.listen['objects']}" for node in cluster.nodes]
-    return quorate.Objects(urls, timeout=CHANGE_TIMEOUT_S)
-
-
-def replica_counts(cluster: Cluster) -> list[int]:
-    return [node["replica_count"] for node in shard_list(cluster)["nodes"]]
-
-
-def set_quota(node: Node, quota_bytes: int) -> None:
-    limits = replace(node.config.limits, quota_bytes=quota_bytes)
-    node.config_path.write_text(render_config(replace(node.config, limits=limits)))
 
 
 @pytest.mark.parametrize(("node_count", "quotas"), [(5, 1.2), pytest.param(15, 3, marks=pytest.mark.soak)])

@@ -181,6 +181,18 @@ MUTANTS: Final = (
         check=f"{_QUOTA_TESTS}::test_node_whose_small_quota_has_filled_the_others_can_be_drained",
     ),
     Mutant(
+        "unknown_quota_fills_targets",
+        "A lost node can lose its replicas: a planner that never heard its small quota finds only full nodes",
+        (Change(_DECISIONS, " if leaving <= usage.nodes.keys() else 0", ""),),
+        check=f"{_PLAN_TESTS}::test_node_that_never_heard_the_quota_of_a_lost_node_rebuilds_on_the_peers_that_it_fills",
+    ),
+    Mutant(
+        "filled_target_takes_any_replica",
+        "A move overfills no node: one that still enforces a leaving node's quota takes unrelated replicas",
+        (Change(_PLACEMENT, "node in self.reserved and shard not in self.reserved[node]", "False"),),
+        check=f"{_PLAN_TESTS}::test_node_that_is_full_by_the_quota_of_a_leaving_node_takes_no_other_replica",
+    ),
+    Mutant(
         "rounding_follows_placement",
         "Replicas do not move back and forth: a move changes how sizes are rounded",
         (Change(_TRACKER, "quota.usage.enforced_quota_bytes(quota.usage.nodes)", "quota.limit_bytes"),),

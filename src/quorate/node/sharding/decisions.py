@@ -148,9 +148,14 @@ class _Planner:
         leaving, quota_of = self._draining | health.lost, usage.enforced_quota_bytes
         during = {shard: [*{*each.nodes, *each.reached_nodes} - leaving] for shard, each in self._by_shard.items()}
         after = {shard: [*{*nodes} - leaving] for shard, nodes in self._placement.items()}
-        self._room = room = QuotaRoom(usage, usage.shard_bytes(health.live)).with_replicas(during, after)
-        raised = [node for node in health.at_quota if quota_of(leaving) < quota_of(room.during.sharing(node))]
-        self._health = health._replace(full=health.full - {node for node in raised if not room.is_full(node)})
+        room = QuotaRoom(usage, usage.shard_bytes(health.live)).with_replicas(during, after)
+        # A node that is full only by such a quota takes those replicas, but no others while it still enforces it.
+        # The quota is unknown if its node went down before this one started.
+        leaving_bytes = quota_of(leaving) if leaving <= usage.nodes.keys() else 0
+        raised = [node for node in health.at_quota if leaving_bytes < quota_of(room.during.sharing(node))]
+        evacuated = {shard for shard, nodes in self._placement.items() if leaving.intersection(nodes)}
+        self._room = room._replace(reserved={node: evacuated for node in raised if not room.is_full(node)})
+        self._health = health._replace(full=health.full.difference(self._room.reserved))
         self._layout = self._build_layout(leaving)
 
     def _build_layout(self, leaving: set[int]) -> Layout:

@@ -93,11 +93,13 @@ class QuotaRoom(NamedTuple):
     during: _Holdings = _Holdings()
     """The replicas at both ends of each move, because a source frees nothing until its move has finished."""
     after: _Holdings = _Holdings()
+    reserved: Mapping[int, Collection[ShardId]] = {}
+    """The nodes that take only these shards."""
 
     def with_replicas(self, during: Placement, after: Placement) -> QuotaRoom:
         """Return the room if these shards are on these nodes during their moves, and after them."""
         sizes = self.shard_bytes
-        return QuotaRoom(self.usage, sizes, self.during.with_nodes(during, sizes), self.after.with_nodes(after, sizes))
+        return self._replace(during=self.during.with_nodes(during, sizes), after=self.after.with_nodes(after, sizes))
 
     def with_move(self, move: ReplicaMove) -> QuotaRoom:
         shard, arrival = move.shard, ReplicaMove(move.shard, None, move.target)
@@ -110,6 +112,8 @@ class QuotaRoom(NamedTuple):
         The rebuild of a lost replica need only stay within the hard limit of the node's own quota. Redundancy matters
         more than room to grow, and the lost node may have used the headroom too.
         """
+        if node in self.reserved and shard not in self.reserved[node]:
+            return False
         quota_of, during = self.usage.enforced_quota_bytes, self.during
         own_bytes, peers = quota_of([node]), during.nodes.get(shard, ())
         used_bytes = during.used_bytes.get(node, 0) + (0 if node in peers else self.shard_bytes.get(shard, 0))

@@ -287,6 +287,21 @@ def test_node_that_is_full_only_by_the_quota_of_a_leaving_node_takes_its_replica
     assert settle(cluster, health) == [(2, 3, 4)] * 2
 
 
+def test_node_that_is_full_by_the_quota_of_a_leaving_node_takes_no_other_replica() -> None:
+    cluster = Sharded(5, {0: (1, 2), 1: (3, 4), 2: (3, 4), 3: (4, 5)})  # Without a quorum, shard 0 stays on node 1.
+    lost, full, sizes = frozenset([1]), frozenset([2]), {0: 100, 1: 500, 2: 500, 3: 500}
+    health = View(frozenset([2, 3, 4, 5]), full, lost, lost, {1: 100}, sizes, at_quota=full)
+    with pytest.raises(RefusedError, match="no room"):
+        cluster.command(health, Move(1, 4, 2))
+    assert 2 not in {move.target for move in cluster.plan(health, Rebalance()).moves}
+
+
+def test_node_that_never_heard_the_quota_of_a_lost_node_rebuilds_on_the_peers_that_it_fills() -> None:
+    cluster, live, lost = Sharded(4, {0: (1, 2, 3), 1: (1, 3, 4)}), frozenset([2, 3, 4]), frozenset([1])
+    health = View(live, live, lost, lost, shard_bytes={0: 100, 1: 100}, at_quota=live)
+    assert settle(cluster, health) == [(2, 3, 4)] * 2
+
+
 def test_surplus_replicas_are_dropped_if_the_one_in_the_leader_zone_is_on_a_full_node() -> None:
     cluster = Sharded(4)
     cluster.apply_ok(StartReshard(0, 1, "objects", 2, 1, {0: (1, 2, 3), 1: (4,)}))
