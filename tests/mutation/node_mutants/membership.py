@@ -264,7 +264,7 @@ from quorate.consensus.api.quorums import Majority
     Mutant(
         "drop_node_with_only_replica",
         "A replacement finishes: the cluster group drops a node that has yet to hand over a shard's only replica",
-        (Change("quorate.node.membership.reconciler", "leaving >= {*replica_set.reached_nodes}", "False"),),
+        (Change("quorate.node.membership.reconciler", "return has_one_voter and", "return False and"),),
         check="tests/components/node/sharding/test_controller.py"
         "::test_node_that_was_down_during_its_replacement_hands_over_the_only_replica_of_a_shard",
     ),

@@ -162,8 +162,9 @@ class MembershipReconciler:
             self._log_rejection(group, target_version, reason)
 
     def _needs_leaving_node(self, replica_set: ReplicaSet) -> bool:
-        leaving = self._store.leaving.keys()
-        return not leaving.isdisjoint(replica_set.replica_ids) and leaving >= {*replica_set.reached_nodes}
+        """Return whether a leaving node may be a shard's only voter. It may have become one in an unreported move."""
+        has_one_voter = min(len(replica_set.nodes), len(replica_set.reached_nodes)) <= 1
+        return has_one_voter and not self._store.leaving.keys().isdisjoint(replica_set.replica_ids)
 
     def _log_rejection(self, group: ReplicatedGroup, version: int, reason: str) -> None:
         """Log why a group cannot move to the target configuration, once for each version and reason."""

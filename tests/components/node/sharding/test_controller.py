@@ -19,7 +19,15 @@ from quorate.node.leaders import policy
 from quorate.node.membership.reconciler import MembershipReconciler
 from quorate.node.sharding.operations import ShardOperations
 from quorate.services.cluster_admin import ClusterChangeError
-from quorate.services.membership.commands import Add, CreateGroup, FinishSlotMove, Remove, SetReplicas
+from quorate.services.membership.commands import (
+    Add,
+    CreateGroup,
+    FinishSlotMove,
+    PlaceShard,
+    Remove,
+    SetReplicas,
+    VersionReached,
+)
 from quorate.services.membership.directory import ReplicaSet
 from quorate.services.membership.sharding import replica_sets
 from quorate.services.membership.store import ClusterStore
@@ -163,6 +171,37 @@ def test_node_that_was_down_during_its_replacement_hands_over_the_only_replica_o
     cluster.start(2)
     cluster.settle(lambda: 2 in cluster.exit_errors)
     assert cluster.loads() == dict.fromkeys((0, 1, 3), 1)
+
+
+def test_replaced_node_hands_over_an_only_replica_whose_arrival_it_never_reported(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    cluster = PlacedCluster(3, 3, spares=1, replicas=1)
+    shard_on = {cluster.shard(shard).nodes[0]: shard for shard in range(3)}
+    cluster.request(lambda operations: operations.move(shard_on[2], 2, 0))
+    cluster.settle()
+    submit = MembershipReconciler._submit
+
+    def drop_reports(self, command, now_ms):
+        if not isinstance(command, VersionReached):
+            submit(self, command, now_ms)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(MembershipReconciler, "_submit", drop_reports)
+        cluster.execute(PlaceShard(cluster.store.directory.version, shard_on[1], (2,), is_pinned=True))
+        cluster.wait_for(lambda: cluster.leader(cluster.shard_groups()[shard_on[1]]) == 2 or None)
+        cluster.pass_time(0.5)
+        cluster.kill(2)
+        cluster.pass_time(0.5)
+    cluster.pass_time(1)
+    assert cluster.shard(shard_on[1]).reached_nodes == (1,)
+    cluster.execute(Add(0, 3, cluster.peer_address(3), replaces=2))
+    cluster.start_and_wait(3)
+    cluster.wait_for(lambda: 2 in cluster.store.leaving or None)
+    cluster.pass_time(5)
+    cluster.start(2)
+    cluster.settle(lambda: 2 in cluster.exit_errors)
+    assert cluster.loads().total() == 3 and 2 not in cluster.loads()
 
 
 @pytest.mark.parametrize("is_wiped", [False, True])
