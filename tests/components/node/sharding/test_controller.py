@@ -182,7 +182,7 @@ def test_replaced_node_hands_over_an_only_replica_whose_arrival_it_never_reporte
     cluster.settle()
     submit = MembershipReconciler._submit
 
-    def drop_reports(self, command, now_ms):
+    def drop_reports(self: MembershipReconciler, command: Any, now_ms: int) -> None:
         if not isinstance(command, VersionReached):
             submit(self, command, now_ms)
 
