@@ -10,6 +10,7 @@ import json
 import os
 import subprocess
 import sys
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
@@ -20,7 +21,9 @@ from quorate.simulation.faults import FAULTS
 from quorate.simulation.runner.campaign import run_and_summarize
 from quorate.simulation.runner.report import render_violation
 from quorate.simulation.runner.run import PlanOptions, generate_plan, required_coverage, run
+from quorate.simulation.runtime.gc_control import isolated_run
 from quorate.simulation.runtime.plan import Injection, Plan
+from quorate.simulation.runtime.scheduler import Simulation
 from quorate.simulation.workloads.registry import SERVICES
 from tests.support.deadlines import scaled
 from tests.support.simulation.seeds import run_seed
@@ -149,6 +152,29 @@ def test_run_restores_global_state_and_prints_nothing(capfd: pytest.CaptureFixtu
     gc.collect()
     assert (gc.isenabled(), sys.unraisablehook) == (was_enabled, hook)
     assert capfd.readouterr() == ("", "")
+
+
+@pytest.mark.integration
+def test_run_is_freed_even_if_a_finalizer_refers_to_it_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Payload:
+        owner: object = None
+
+    def abandoned_coroutine(payload: Payload) -> Iterator[None]:
+        try:
+            yield
+        finally:
+            payload.owner = [payload]  # Like a callback that a `finally` block schedules on a dead machine's loop.
+
+    def digest(self: Simulation) -> str:
+        payload = Payload()
+        payload.owner = coroutine = abandoned_coroutine(payload)
+        next(coroutine)
+        return ""
+
+    monkeypatch.setattr(Simulation, "digest", digest)
+    with isolated_run():  # Keep automatic collections from hiding the leak.
+        run_seed(3, replace(SHORT, duration_s=2.0, faults=()))
+        assert not any(type(each) is Payload for each in gc.get_objects())
 
 
 def test_violation_caused_by_an_exception_shows_the_traceback(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -315,6 +315,7 @@ def run(plan: Plan, *, record: bool = False, service: SimulatedService | None = 
         simulated_run.close()
         del simulated_run
         gc.collect(0)  # No collection ran during the run, so all of its objects are in the youngest generation.
+        gc.collect(1)  # They all survive the first pass if a coroutine's `finally` block creates a reference to one.
     return result
 
 
