@@ -193,6 +193,12 @@ MUTANTS: Final = (
         check=f"{_PLAN_TESTS}::test_node_that_is_full_by_the_quota_of_a_leaving_node_takes_no_other_replica",
     ),
     Mutant(
+        "filled_target_takes_new_shard",
+        "A full node takes no new shard: one that still enforces a leaving node's quota counts as available",
+        (Change(_PLACEMENT, " if node not in self.room.reserved]", "]"),),
+        check=f"{_PLAN_TESTS}::test_node_that_is_full_by_the_quota_of_a_leaving_node_takes_no_new_shard",
+    ),
+    Mutant(
         "rounding_follows_placement",
         "Replicas do not move back and forth: a move changes how sizes are rounded",
         (Change(_TRACKER, "quota.usage.enforced_quota_bytes(quota.usage.nodes)", "quota.limit_bytes"),),
@@ -201,7 +207,7 @@ MUTANTS: Final = (
     Mutant(
         "full_node_loses_leader_zone_replica",
         "Replicas do not move back and forth: one on a full node does not count for the leader zone",
-        (Change(_PLACEMENT, "[*layout.available, *layout.full]", "layout.available"),),
+        (Change(_PLACEMENT, "[*layout.repair_targets, *layout.full]", "layout.repair_targets"),),
         check=f"{_PLAN_TESTS}::test_surplus_replicas_are_dropped_if_the_one_in_the_leader_zone_is_on_a_full_node",
     ),
 )

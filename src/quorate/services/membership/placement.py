@@ -140,7 +140,8 @@ class Layout:
 
     Attributes:
         nodes: The nodes that may keep their replicas. Those of all other nodes must move.
-        available: Those of `nodes` that can also take new replicas now.
+        repair_targets: Those of `nodes` that can take a replica that must move, if `room` allows it.
+        available: Those of `repair_targets` that `room` does not reserve. They also take new shards and their share.
         in_leader_zone: Those of `nodes` that are in the zone for the leaders, if there is one.
         core: Those of `nodes` that are core nodes. It is empty in a cluster without data nodes.
         room: The free space of the nodes before any planned move.
@@ -167,7 +168,8 @@ class Layout:
         self.full = full
         self.lost = lost
         self.without_quorum = without_quorum
-        self.available = [node for node in self.nodes if node in available]
+        self.repair_targets = [node for node in self.nodes if node in available]
+        self.available = [node for node in self.repair_targets if node not in self.room.reserved]
         hosts = {node: f"host {labels[node].host}" if labels[node].host else f"node {node}" for node in self.nodes}
         # If the nodes of one host disagree about its zone, the one with the highest ID decides.
         zones = {hosts[node]: f"zone {labels[node].zone}" for node in self.nodes if labels[node].zone}
@@ -338,12 +340,12 @@ def _next_repair(
     if is_rebuild != any(node in layout.lost for node in nodes) or layout.is_valid(nodes, count, zone_limit):
         return None
     fits = partial(layout.fits, draft.room, shard=shard, is_rebuild=is_rebuild)
-    kept = sorted({*nodes} & {*layout.nodes}, key=lambda node: (node not in layout.available, loads[node], node))
-    others = sorted(filterfalse(nodes.__contains__, layout.available), key=loads.__getitem__)
+    kept = sorted({*nodes} & {*layout.nodes}, key=lambda node: (node not in layout.repair_targets, loads[node], node))
+    others = sorted(filterfalse(nodes.__contains__, layout.repair_targets), key=loads.__getitem__)
     others.sort(key=layout.avoided_nodes(nodes, count).__contains__)
     chosen = layout.fill([], chain(kept, filter(fits, others)), count, zone_limit)
     if layout.in_leader_zone.isdisjoint(chosen):
-        in_zone = layout.in_leader_zone.intersection([*layout.available, *layout.full])
+        in_zone = layout.in_leader_zone.intersection([*layout.repair_targets, *layout.full])
         leaders = [node for node in (*kept, *others) if node in in_zone and (node in nodes or fits(node))]
         chosen = [*chosen[: count - 1], leaders[0]] if leaders else chosen
     target = next((node for node in chosen if node not in nodes), None)
@@ -371,7 +373,7 @@ def _relieve_overfilled_nodes(layout: Layout, draft: _Draft, count: int, zone_li
             if not draft.room.is_overfilled(source):
                 break
             others = {*placement[shard]} - {source}
-            targets = [node for node in layout.available if node not in others and draft.room.fits(node, shard)]
+            targets = [node for node in layout.repair_targets if node not in others and draft.room.fits(node, shard)]
             targets.sort(key=draft.loads.__getitem__)
             targets.sort(key=layout.avoided_nodes(others, count).__contains__)
             if layout.in_leader_zone.isdisjoint(others):

@@ -296,6 +296,23 @@ def test_node_that_is_full_by_the_quota_of_a_leaving_node_takes_no_other_replica
     assert 2 not in {move.target for move in cluster.plan(health, Rebalance()).moves}
 
 
+def test_node_that_is_full_by_the_quota_of_a_leaving_node_takes_no_new_shard() -> None:
+    cluster, full = Sharded(6, {0: (1, 2, 3), 1: (4, 5, 6), 2: (4, 5, 6)}), frozenset([1, 2, 3])
+    cluster.apply_ok(Drain(1))
+    health = View(frozenset(range(1, 7)), full, quota_bytes={1: 100}, shard_bytes={0: 100}, at_quota=full)
+    command = cluster.command(health, Reshard(4))
+    assert isinstance(command, StartReshard) and command.placements == {3: (4, 5, 6)}
+
+
+def test_node_gets_its_share_once_it_no_longer_reports_the_quota_of_a_drained_node() -> None:
+    cluster = Sharded(5, {0: (2, 3, 5)} | dict.fromkeys(range(1, 4), (2, 3, 4)))
+    cluster.apply_ok(MarkBalanced(cluster.store.sharding.version, (2, 3, 4)))
+    cluster.apply_ok(Drain(1))
+    health, full = View(frozenset(range(1, 6)), quota_bytes=ONE_SMALL_QUOTA, shard_bytes={0: 100}), frozenset([5])
+    settle(cluster, health._replace(full=full, at_quota=full))
+    assert sum(5 in nodes for nodes in settle(cluster, health)) == 3
+
+
 def test_node_that_never_heard_the_quota_of_a_lost_node_rebuilds_on_the_peers_that_it_fills() -> None:
     cluster, live, lost = Sharded(4, {0: (1, 2, 3), 1: (1, 3, 4)}), frozenset([2, 3, 4]), frozenset([1])
     health = View(live, live, lost, lost, shard_bytes={0: 100, 1: 100}, at_quota=live)
