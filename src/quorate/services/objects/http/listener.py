@@ -485,7 +485,7 @@ class HttpListener:
             # A client probes this path if its request is overdue, to learn whether another node would do better.
             awaited = self._executor.awaited_shards()
             needed = awaited or [slots.shard for slots in self._locator.map.ranges]  # An idle node can be isolated too.
-            if all(map(self._locator.is_leaderless, needed)):
+            if self._locator.are_all_leaderless(needed):
                 return needed
             return filter(self._locator.is_cut_off_from, awaited)
         path = request.path.removeprefix(COUNT_PATH)

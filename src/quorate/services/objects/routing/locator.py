@@ -15,7 +15,7 @@ committed by the cluster group, so it is safe to adopt a newer one from any node
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Final, Protocol
 
 from msgspec.structs import replace
@@ -171,8 +171,16 @@ class ShardLocator:
         """Return whether this node knows no leader of the shard, and not merely because it has never needed one."""
         if self.find_leader(shard) is not None:
             return False
-        since_ms = self._leader(shard).sought_since_ms
+        since_ms, replicas = self._leader(shard).sought_since_ms, self._host.replicas(shard)
+        if replicas and not any(map(self._host.is_reachable, replicas)):
+            return True  # No response can arrive. Otherwise, a client would wait for one isolated node after another.
         return shard in self.local or since_ms is None or self._host.now_ms() - since_ms >= SEARCH_GRACE_MS
+
+    def are_all_leaderless(self, shards: Collection[ShardId]) -> bool:
+        """Return whether each of the shards `is_leaderless`. If no leader is known, all searches start at once."""
+        if any(self.known_leader(shard) is not None for shard in shards):
+            return False
+        return sum(map(self.is_leaderless, shards)) == len(shards)
 
     def is_cut_off_from(self, shard: ShardId) -> bool:
         """Return whether a broken link of this node may be the only reason why it knows no leader of the shard."""

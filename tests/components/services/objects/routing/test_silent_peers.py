@@ -23,7 +23,7 @@ from quorate.simulation.harness.cluster import SimulatedCluster, node_host
 from quorate.simulation.runtime.gc_control import isolated_run
 from tests.components.services.objects.transactions.bank import Bank
 from tests.support.eventual_cluster import EventualCluster
-from tests.support.objects_cluster import APPLES, ObjectsCluster
+from tests.support.objects_cluster import APPLES, ObjectsCluster, sharded_cluster
 
 pytestmark = pytest.mark.integration
 
@@ -51,12 +51,12 @@ def within(cluster: ObjectsCluster, limit_s: float) -> Iterator[None]:
     assert cluster.simulation.now_s - start_s < limit_s
 
 
-async def probe(cluster: ObjectsCluster, node: int) -> tuple[int, bytes]:
+async def probe(cluster: ObjectsCluster, node: int, port: int = 8000) -> tuple[int, bytes]:
     """Return the status and the body of the response to a client's probe."""
-    listener = HttpListener(cluster.frontend(node), FrontendConfig(node_host(node), 8000))
+    listener = HttpListener(cluster.frontend(node), FrontendConfig(node_host(node), port))
     await listener.start()
     await listener.open()
-    response = await HttpClient(node_host(node), 8000).request("GET", "/-/nodes", {"quorate-require-leader": "true"})
+    response = await HttpClient(node_host(node), port).request("GET", "/-/nodes", {"quorate-require-leader": "true"})
     return response.status, response.body
 
 
@@ -209,6 +209,26 @@ def test_busy_node_tells_clients_to_leave_while_it_is_cut_off_from_one_shard() -
     network.heal(*hosts)
     network.heal(*reversed(hosts))
     bank.wait_until(lambda: bank.frontend(node).locator.known_leader(2) is not None, 3)
+
+
+@pytest.mark.parametrize("reaches_a_replica", [False, True])
+def test_isolated_idle_node_does_not_pass_a_probe_for_each_remote_shard(reaches_a_replica: bool) -> None:
+    cluster, node = sharded_cluster(9, 6, 3), 8
+    cluster.wait_until(lambda: all(len(cluster.replicas(shard)) == 3 for shard in range(6)))
+    cluster.nodes.kill(node)
+    cluster.boot(node)  # It no longer knows the leaders of the remote shards.
+    cluster.sleep(2)
+    isolated, own_shards = {node}, cluster.frontend(node).shards.keys()
+    if reaches_a_replica:
+        held = {peer: router.shards.keys() for peer, router in cluster.routers().items()}
+        isolated.add(next(peer for peer, shards in held.items() if len(shards) > 1 and own_shards.isdisjoint(shards)))
+    for each in isolated:
+        drop_packets(cluster, each, {*range(9)} - isolated)
+    cluster.sleep(3)
+    if reaches_a_replica:
+        assert cluster.run(node, probe(cluster, node, 8001))[0] == 200  # The replica may know a leader.
+        cluster.sleep(0.5)
+    assert cluster.run(node, probe(cluster, node))[0] == 503
 
 
 def test_node_without_a_leader_ends_its_watches_and_confirmed_reads() -> None:
