@@ -36,6 +36,8 @@ SEARCH_GRACE_MS: Final = 300
 """A shard without a local replica counts as leaderless once its leader has been sought for this long."""
 MAX_SILENCE_MS: Final = 1_000
 """A remote leader is forgotten if it has not responded to `FindLeader` for this long."""
+CONNECT_GRACE_MS: Final = 1_000
+"""For this long after this node has started, an unreachable replica may just not be connected yet."""
 
 
 class LocalShard(Protocol):
@@ -97,6 +99,7 @@ class ShardLocator:
         """The slots that seem to have reached their target shard, although `map` does not say so yet."""
         self._next_peer_query_ms = 0
         self._peer_query_count = 0
+        self._started_ms: Final = host.now_ms()
 
     # --- slots -----------------------------------------------------------------------------------------
 
@@ -171,10 +174,12 @@ class ShardLocator:
         """Return whether this node knows no leader of the shard, and not merely because it has never needed one."""
         if self.find_leader(shard) is not None:
             return False
-        since_ms, replicas = self._leader(shard).sought_since_ms, self._host.replicas(shard)
-        if replicas and not any(map(self._host.is_reachable, replicas)):
+        now_ms, replicas = self._host.now_ms(), self._host.replicas(shard)
+        is_connecting = now_ms - self._started_ms < CONNECT_GRACE_MS
+        if replicas and not is_connecting and not any(map(self._host.is_reachable, replicas)):
             return True  # No response can arrive. Otherwise, a client would wait for one isolated node after another.
-        return shard in self.local or since_ms is None or self._host.now_ms() - since_ms >= SEARCH_GRACE_MS
+        since_ms = self._leader(shard).sought_since_ms
+        return shard in self.local or since_ms is None or now_ms - since_ms >= SEARCH_GRACE_MS
 
     def are_all_leaderless(self, shards: Collection[ShardId]) -> bool:
         """Return whether each of the shards `is_leaderless`. If no leader is known, all searches start at once."""

@@ -231,6 +231,17 @@ def test_isolated_idle_node_does_not_pass_a_probe_for_each_remote_shard(reaches_
     assert cluster.run(node, probe(cluster, node))[0] == 503
 
 
+def test_node_that_is_still_connecting_does_not_count_as_isolated() -> None:
+    cluster = sharded_cluster(4, 1, 3)
+    cluster.wait_until(lambda: len(cluster.replicas(0)) == 3)
+    [node] = {*range(4)} - cluster.replicas(0).keys()
+    cluster.nodes.kill(node)
+    drop_packets(cluster, node, range(4))
+    cluster.boot(node)
+    cluster.wait_until(lambda: node in cluster.routers())
+    assert cluster.run(node, probe(cluster, node))[0] == 200
+
+
 def test_node_without_a_leader_ends_its_watches_and_confirmed_reads() -> None:
     cluster = ObjectsCluster()
     cluster.sleep(1.5)
