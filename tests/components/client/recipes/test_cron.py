@@ -282,7 +282,8 @@ if "async" in name:
     asyncio.run(main())
 with quorate.Client(address, wall_clock=lambda: float(now)) as client, client.cron(name, "@daily", attempts=2):
     print(flush=True)
-    time.sleep(600)
+    for _ in range(6000):  # Python handles a signal that arrives just before a sleep only after it.
+        time.sleep(0.1)
 """
 
 
