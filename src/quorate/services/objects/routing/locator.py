@@ -36,8 +36,6 @@ SEARCH_GRACE_MS: Final = 300
 """A shard without a local replica counts as leaderless once its leader has been sought for this long."""
 MAX_SILENCE_MS: Final = 1_000
 """A remote leader is forgotten if it has not responded to `FindLeader` for this long."""
-CONNECT_GRACE_MS: Final = 1_000
-"""For this long after this node has started, an unreachable replica may just not be connected yet."""
 
 
 class LocalShard(Protocol):
@@ -99,7 +97,7 @@ class ShardLocator:
         """The slots that seem to have reached their target shard, although `map` does not say so yet."""
         self._next_peer_query_ms = 0
         self._peer_query_count = 0
-        self._started_ms: Final = host.now_ms()
+        self._reachable_shards = self._find_reachable_shards()
 
     # --- slots -----------------------------------------------------------------------------------------
 
@@ -174,12 +172,8 @@ class ShardLocator:
         """Return whether this node knows no leader of the shard, and not merely because it has never needed one."""
         if self.find_leader(shard) is not None:
             return False
-        now_ms, replicas = self._host.now_ms(), self._host.replicas(shard)
-        is_connecting = now_ms - self._started_ms < CONNECT_GRACE_MS
-        if replicas and not is_connecting and not any(map(self._host.is_reachable, replicas)):
-            return True  # No response can arrive. Otherwise, a client would wait for one isolated node after another.
         since_ms = self._leader(shard).sought_since_ms
-        return shard in self.local or since_ms is None or now_ms - since_ms >= SEARCH_GRACE_MS
+        return shard in self.local or since_ms is None or self._host.now_ms() - since_ms >= SEARCH_GRACE_MS
 
     def are_all_leaderless(self, shards: Collection[ShardId]) -> bool:
         """Return whether each of the shards `is_leaderless`. If no leader is known, all searches start at once."""
@@ -324,6 +318,14 @@ class ShardLocator:
                 # The leader may be reachable again, and no election would announce that.
                 leader.next_query_ms = 0
                 self.query(shard)
+        # If only a request started the search, an idle node that is cut off would pass each client's first probe.
+        before, self._reachable_shards = self._reachable_shards, self._find_reachable_shards()
+        for shard in self.map.groups:
+            if shard in before and shard not in self._reachable_shards:
+                self.find_leader(shard)
+
+    def _find_reachable_shards(self) -> set[ShardId]:
+        return {shard for shard in self.map.groups if any(map(self._host.is_reachable, self._host.replicas(shard)))}
 
     def tick(self, now_ms: int) -> None:
         """Forget the leaders that have stopped responding."""

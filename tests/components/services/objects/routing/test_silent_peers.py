@@ -239,7 +239,21 @@ def test_node_that_is_still_connecting_does_not_count_as_isolated() -> None:
     drop_packets(cluster, node, range(4))
     cluster.boot(node)
     cluster.wait_until(lambda: node in cluster.routers())
+    cluster.sleep(2)  # A large local log delays the connections for this long.
     assert cluster.run(node, probe(cluster, node))[0] == 200
+
+
+def test_node_that_reconnects_at_once_does_not_count_as_isolated() -> None:
+    cluster = sharded_cluster(4, 1, 3)
+    cluster.wait_until(lambda: len(cluster.replicas(0)) == 3)
+    [node] = {*range(4)} - cluster.replicas(0).keys()
+    cluster.sleep(2)
+    for port in 8000, 8001:  # The first reset must not leave an expired search behind.
+        for peer in cluster.replicas(0):
+            cluster.simulation.network.reset(node_host(node), node_host(peer))
+        cluster.sleep(0.005)
+        assert cluster.run(node, probe(cluster, node, port))[0] == 200
+        cluster.sleep(2)
 
 
 def test_node_without_a_leader_ends_its_watches_and_confirmed_reads() -> None:
