@@ -160,8 +160,9 @@ class ActivityAttempt:
         except GeneratorExit:
             raise  # the coroutine is being garbage collected
         except BaseException as error:
-            is_cancelled = isinstance(error, asyncio.CancelledError) and self._task and self._task.cancelling()
-            if not self._is_expired and not is_cancelled:
+            # The function may fail by itself after the timer has expired, but before the cancellation has arrived.
+            is_cancelled = self._task is not None and self._task.cancelling()
+            if not (is_cancelled and (self._is_expired or isinstance(error, asyncio.CancelledError))):
                 return self._fail(error)
             where = describe_traceback(error) if self._request.is_job else ""
             return timeout_result(self._request, is_stuck=bool(self._busy_threads), traceback=where)
