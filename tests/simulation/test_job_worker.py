@@ -20,6 +20,7 @@ from quorate.client.etcd.errors import OutcomeUnknown
 from quorate.client.jobs.function_job import PREFETCHED
 from quorate.client.shared.exactly_once import ExactlyOnceCommitter
 from quorate.client.worker.backlog import Backlog
+from quorate.client.worker.moves import MoveWriter
 from quorate.client.worker.worker import JobWorker, WorkerSettings
 from quorate.net.wire.etcd.errors import EtcdError
 from quorate.net.wire.etcd.etcd_pb2 import KeyValue, PutRequest, RequestOp
@@ -69,6 +70,17 @@ async def once(cleanup_s: float) -> None:
         await _work(10)
     finally:
         await asyncio.sleep(cleanup_s)
+
+
+@quorate.activity(attempts=2, backoff=quorate.Backoff(0.01, 0.01), keep_result=60)
+async def kept(duration_s: float) -> None:
+    await _work(duration_s)
+
+
+@quorate.activity(timeout=0.5)
+async def rejected(duration_s: float) -> None:
+    await _work(duration_s)
+    raise quorate.PermanentError("rejected")
 
 
 class Change(NamedTuple):
@@ -149,7 +161,7 @@ class World:
 
         async def spawn(options: WorkerOptions, pipe: WorkerPipe) -> SimulatedProcess:
             child = SimulatedProcess(
-                UserCode([timed, limited, twice, once]), behavior, post, options.time_limit_s, pipe
+                UserCode([timed, limited, twice, once, kept, rejected]), behavior, post, options.time_limit_s, pipe
             )
             self.children.append(child)
             return child
@@ -332,6 +344,38 @@ def test_job_that_kills_its_worker_dies_alone(world: World) -> None:
     world.start_worker(concurrency=4)
     world.wait_for(others)
     assert world.history(killer)[-1].state == "dead"
+
+
+def test_suspect_is_not_taken_until_the_result_of_another_lost_job_is_written(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job_ids = world.submit(kept, (0.1,), (0.1,))
+    machine = world.start_worker(concurrency=4)
+    world.simulation.step_while(lambda: len(world.starts) < 2)
+    machine.pause()
+    write = MoveWriter._write
+
+    async def write_slowly(self: MoveWriter, moves: Any) -> bool:
+        await asyncio.sleep(0.3)
+        return await write(self, moves)
+
+    monkeypatch.setattr(MoveWriter, "_write", write_slowly)
+    world.start_worker(concurrency=4)
+    world.wait_for(job_ids)
+    states = [change.state for change in world.changes if change.state in ("taken", "deleted")]
+    assert states == ["taken", "taken", *["taken", "deleted"] * 2]
+
+
+def test_permanent_error_is_final_if_a_pause_has_let_the_timeout_expire_too(world: World) -> None:
+    machine = world.start_worker(concurrency=1)
+    (job,) = world.submit(rejected, (0.3,))
+    world.simulation.step_while(lambda: not world.starts)
+    world.sleep(0.2)
+    machine.pause()
+    world.sleep(0.5)
+    machine.resume()
+    world.sleep(0.5)
+    assert [change.state for change in world.history(job)] == ["waiting", "taken", "dead"]
 
 
 def test_running_job_between_finished_ones_stays_claimed(world: World) -> None:

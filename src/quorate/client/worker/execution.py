@@ -180,7 +180,7 @@ class JobRunner:
         elif keep_result_s := job.function.options.keep_result_s:
             item, leases = _item_of(job), expiry_leases(self._context, ceil(keep_result_s))
             finish = job.policy.finish_op(item, b'{"result":%b}' % result.value, 0)
-            self._moves.add(Move(finish, delete_job_op(item), leases=leases))
+            self._moves.add(Move(job, finish, delete_job_op(item), leases=leases))
         else:
             self.finished.append(job)
         self._start_held()
@@ -225,7 +225,7 @@ class JobRunner:
         self._move(job, record, delay_s)
 
     def _move(self, job: TakenJob, record: FunctionRecord, delay_s: float | None) -> None:
-        self._moves.add(Move(*job.policy.move_ops(_item_of(job), record, delay_s), delay_s or 0.0))
+        self._moves.add(Move(job, *job.policy.move_ops(_item_of(job), record, delay_s), delay_s or 0.0))
 
 
 def _item_of(job: TakenJob) -> KeyValue:

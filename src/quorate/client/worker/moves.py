@@ -16,6 +16,7 @@ from quorate.client.etcd.errors import STORAGE_ERRORS, EtcdClientError
 from quorate.client.jobs.upkeep import MAX_TXN_BYTES
 from quorate.client.kv.expiry import ExpiryLeases
 from quorate.client.shared.context import ClientContext
+from quorate.client.worker.slots import TakenJob
 from quorate.common.text import get_logger
 from quorate.errors import Unavailable
 from quorate.net.wire.etcd.errors import EtcdError
@@ -30,6 +31,7 @@ RESULT_WAIT_S: Final = 5.0
 class Move(NamedTuple):
     """A conditional operation on a taken job, and its substitute if the quota is full."""
 
+    job: TakenJob
     operation: RequestOp
     if_full: RequestOp
     delay_s: float = 0.0
@@ -45,9 +47,8 @@ class MoveWriter:
         self,
         context: ClientContext,
         spawn: Callable[[Coroutine[Any, Any, None]], object],
-        on_written: Callable[[bool], None],
+        on_written: Callable[[Sequence[Move]], None],
     ) -> None:
-        """`on_written` is told whether the write has delayed a job."""
         self._etcd = context.etcd
         self._spawn = spawn
         self._on_written = on_written
@@ -88,7 +89,7 @@ class MoveWriter:
                 return
             LOG.warning("a job completes without its result, because the cluster's storage quota or disk is full")
         backoff = self._etcd.backoff()
-        while not await self._write([Move(move.if_full, move.if_full)]):
+        while not await self._write([Move(move.job, move.if_full, move.if_full)]):
             await backoff.sleep()
 
     async def _write(self, moves: Sequence[Move]) -> bool:
@@ -116,5 +117,5 @@ class MoveWriter:
                 await backoff.sleep()
             else:
                 self.unwritten -= len(moves)
-                self._on_written(any(move.delay_s for move in moves))
+                self._on_written(moves)
                 return True

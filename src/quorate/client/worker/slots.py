@@ -6,7 +6,7 @@ A job that cannot run for a reason of its own is behind a closed *gate*, and doe
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from math import inf
 from typing import Final, TypeAlias
@@ -132,6 +132,8 @@ class Slots:
             self._prefetched_bytes += len(record.arguments)
         job = TakenJob(policy, record, function, prefetch_us, function.duration_s > SLOW_S, gates)
         self._count(job, 1)
+        for gate in gates:
+            self._behind_gate[gate] += 1
         return job
 
     def _prefetch_cost_us(self, function: Function) -> int:
@@ -157,6 +159,12 @@ class Slots:
             job.function.running -= 1
         self._count(job, -1)
 
+    def open_gates(self, jobs: Iterable[TakenJob]) -> None:
+        """Forget jobs that the cluster no longer lists as taken. Until then, the worker's death counts against them."""
+        for job in jobs:
+            for gate in job.gates:
+                self._behind_gate[gate] -= 1
+
     def _end_prefetch(self, job: TakenJob) -> None:
         if job.prefetch_us:
             self.prefetched_us -= job.prefetch_us
@@ -169,8 +177,6 @@ class Slots:
             self._busy += change
         if job.is_slow:
             self._slow += change
-        for gate in job.gates:
-            self._behind_gate[gate] += change
 
 
 def _gates_of(record: FunctionRecord, is_last_attempt: bool) -> tuple[SharedGate, ...]:

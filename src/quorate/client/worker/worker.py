@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -27,7 +27,7 @@ from quorate.client.shared.session import Session
 from quorate.client.worker.backlog import LOG, Backlog, Choice
 from quorate.client.worker.claims import MAX_OPERATIONS, claim_txn, delete_ops
 from quorate.client.worker.execution import JobRunner
-from quorate.client.worker.moves import MoveWriter
+from quorate.client.worker.moves import Move, MoveWriter
 from quorate.client.worker.periodic import submit_next_run
 from quorate.client.worker.slots import PREFETCH_US, Slots
 from quorate.common.retry_policy import RetryPolicy
@@ -187,9 +187,10 @@ class JobWorker:
                 backlog.policy.retries_by_function = retries
                 backlog.restart_pass()
 
-    def _on_moves_written(self, has_delays: bool) -> None:
+    def _on_moves_written(self, moves: Sequence[Move]) -> None:
+        self._slots.open_gates(move.job for move in moves)
         self._changed.set()
-        for backlog in self._backlogs if has_delays else ():
+        for backlog in self._backlogs if any(move.delay_s for move in moves) else ():
             backlog.has_new_delay.set()
 
     async def _repeat(self, step: Callable[[], Awaitable[object]], *, forever: bool = True) -> None:
@@ -338,6 +339,7 @@ class JobWorker:
             commit = CommitResult(True, response.header.revision, response.responses)
         else:
             return None
+        self._slots.open_gates(self._runner.finished[:deleted_count])
         del self._runner.finished[:deleted_count]
         read = commit.responses[-1].response_range if backlog is not None and commit.responses else None
         if page is not None and not commit.succeeded:
@@ -373,6 +375,7 @@ class JobWorker:
             if commit is None or not commit.succeeded:
                 for job in jobs:
                     self._slots.release(job)
+                self._slots.open_gates(jobs)
                 self._is_full = False
         if commit.succeeded:
             self._claim_count += 1
