@@ -318,11 +318,13 @@ class ShardLocator:
                 # The leader may be reachable again, and no election would announce that.
                 leader.next_query_ms = 0
                 self.query(shard)
-        # If only a request started the search, an idle node that is cut off would pass each client's first probe.
         before, self._reachable_shards = self._reachable_shards, self._find_reachable_shards()
         for shard in self.map.groups:
             if shard in before and shard not in self._reachable_shards:
-                self.find_leader(shard)
+                self.find_leader(shard)  # Otherwise, an idle node that is cut off would pass its first probe.
+        for shard in self._reachable_shards - before:
+            if (leader := self._leader(shard)).sought_since_ms is not None:
+                leader.sought_since_ms = self._host.now_ms()  # No response could arrive until now.
 
     def _find_reachable_shards(self) -> set[ShardId]:
         return {shard for shard in self.map.groups if any(map(self._host.is_reachable, self._host.replicas(shard)))}

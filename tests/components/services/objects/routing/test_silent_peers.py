@@ -256,6 +256,24 @@ def test_node_that_reconnects_at_once_does_not_count_as_isolated() -> None:
         cluster.sleep(2)
 
 
+def test_node_does_not_count_as_isolated_once_it_reaches_the_replicas_again() -> None:
+    cluster = sharded_cluster(4, 1, 3)
+    cluster.wait_until(lambda: len(cluster.replicas(0)) == 3)
+    [node] = {*range(4)} - cluster.replicas(0).keys()
+    cluster.sleep(1)
+    drop_packets(cluster, node, range(4))
+    cluster.sleep(3)
+    locator = cluster.frontend(node).locator
+    assert cluster.run(node, probe(cluster, node, 8001))[0] == 503
+    for peer in cluster.replicas(0):
+        cluster.simulation.network.heal(node_host(node), node_host(peer))
+        cluster.simulation.network.heal(node_host(peer), node_host(node))
+        cluster.simulation.network.link(node_host(node), node_host(peer)).delay_s = (0.02, 0.02)
+    cluster.simulation.step_while(lambda: locator.nearest_replica(0) is None)
+    assert cluster.run(node, probe(cluster, node))[0] == 200
+    assert locator.known_leader(0) is None
+
+
 def test_node_without_a_leader_ends_its_watches_and_confirmed_reads() -> None:
     cluster = ObjectsCluster()
     cluster.sleep(1.5)
