@@ -86,6 +86,8 @@ class ActivityAttempt:
         """Acquired either to start the task, or to report that it never will start."""
         self._busy_threads: Final[set[int]] = set()
         self._is_expired = False
+        self._was_cancelled = False
+        """Whether the timeout has reached the task. An error that the function raises before then is its own."""
 
     def start(self, threads: ActivityThreads | None, *, is_async: bool) -> None:
         """Run the function in another thread, or in this one if `threads` is None."""
@@ -160,9 +162,8 @@ class ActivityAttempt:
         except GeneratorExit:
             raise  # the coroutine is being garbage collected
         except BaseException as error:
-            # The function may fail by itself after the timer has expired, but before the cancellation has arrived.
-            is_cancelled = self._task is not None and self._task.cancelling()
-            if not (is_cancelled and (self._is_expired or isinstance(error, asyncio.CancelledError))):
+            is_cancelled = isinstance(error, asyncio.CancelledError) and self._task and self._task.cancelling()
+            if not self._was_cancelled and not is_cancelled:
                 return self._fail(error)
             where = describe_traceback(error) if self._request.is_job else ""
             return timeout_result(self._request, is_stuck=bool(self._busy_threads), traceback=where)
@@ -189,8 +190,12 @@ class ActivityAttempt:
         if self._task is None:
             self._report(stuck)
         else:
-            call_soon_if_open(self._task.get_loop(), self._task.cancel)
+            call_soon_if_open(self._task.get_loop(), partial(self._cancel, self._task))
             self._set_timer(CANCELLATION_TIMEOUT_S, self._report, stuck)
+
+    def _cancel(self, task: asyncio.Task[Any]) -> None:
+        self._was_cancelled = True
+        task.cancel()
 
     def _report(self, result: ActivityResult) -> None:
         """Send the first result. For a job that was reported as stuck, also tell the pool when it has ended."""
