@@ -21,6 +21,7 @@ from quorate.client.jobs.function_job import PREFETCHED
 from quorate.client.shared.exactly_once import ExactlyOnceCommitter
 from quorate.client.worker.backlog import Backlog
 from quorate.client.worker.moves import MoveWriter
+from quorate.client.worker.slots import MAX_ISOLATED
 from quorate.client.worker.worker import JobWorker, WorkerSettings
 from quorate.net.wire.etcd.errors import EtcdError
 from quorate.net.wire.etcd.etcd_pb2 import KeyValue, PutRequest, RequestOp
@@ -80,6 +81,17 @@ async def kept(duration_s: float) -> None:
 @quorate.activity(timeout=0.5)
 async def rejected(duration_s: float) -> None:
     await _work(duration_s)
+    raise quorate.PermanentError("rejected")
+
+
+@quorate.activity(timeout=0.5)
+async def suppressing() -> None:
+    try:
+        await _work(10)
+    except asyncio.CancelledError:
+        task = asyncio.current_task()
+        assert task is not None
+        task.uncancel()
     raise quorate.PermanentError("rejected")
 
 
@@ -161,7 +173,11 @@ class World:
 
         async def spawn(options: WorkerOptions, pipe: WorkerPipe) -> SimulatedProcess:
             child = SimulatedProcess(
-                UserCode([timed, limited, twice, once, kept, rejected]), behavior, post, options.time_limit_s, pipe
+                UserCode([timed, limited, twice, once, kept, rejected, suppressing]),
+                behavior,
+                post,
+                options.time_limit_s,
+                pipe,
             )
             self.children.append(child)
             return child
@@ -206,6 +222,16 @@ def world() -> Iterator[World]:
     world = World()
     yield world
     world.close()
+
+
+def delay_outcomes(monkeypatch: pytest.MonkeyPatch, delay_s: float) -> None:
+    write = MoveWriter._write
+
+    async def write_slowly(self: MoveWriter, moves: Any) -> bool:
+        await asyncio.sleep(delay_s)
+        return await write(self, moves)
+
+    monkeypatch.setattr(MoveWriter, "_write", write_slowly)
 
 
 def test_worker_prefetches_about_50_ms_of_work(world: World) -> None:
@@ -353,13 +379,7 @@ def test_suspect_is_not_taken_until_the_result_of_another_lost_job_is_written(
     machine = world.start_worker(concurrency=4)
     world.simulation.step_while(lambda: len(world.starts) < 2)
     machine.pause()
-    write = MoveWriter._write
-
-    async def write_slowly(self: MoveWriter, moves: Any) -> bool:
-        await asyncio.sleep(0.3)
-        return await write(self, moves)
-
-    monkeypatch.setattr(MoveWriter, "_write", write_slowly)
+    delay_outcomes(monkeypatch, 0.3)
     world.start_worker(concurrency=4)
     world.wait_for(job_ids)
     states = [change.state for change in world.changes if change.state in ("taken", "deleted")]
@@ -376,6 +396,26 @@ def test_permanent_error_is_final_if_a_pause_has_let_the_timeout_expire_too(worl
     machine.resume()
     world.sleep(0.5)
     assert [change.state for change in world.history(job)] == ["waiting", "taken", "dead"]
+
+
+def test_error_after_a_suppressed_cancellation_counts_as_a_timeout(world: World) -> None:
+    world.start_worker(concurrency=1)
+    (job,) = world.submit(suppressing, ())
+    world.sleep(1)
+    retry = world.history(job)[2]
+    assert retry.state == "later" and "timed out" in retry.record.error
+
+
+def test_isolated_job_does_not_wait_for_the_outcomes_of_others(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    count = MAX_ISOLATED + 1
+    world.submit(kept, *[(0.1,)] * count)
+    machine = world.start_worker(concurrency=count)
+    world.simulation.step_while(lambda: len(world.starts) < count)
+    machine.loop.call_soon(world.children[0].kill)
+    world.simulation.step_while(lambda: len(world.starts) <= count)
+    delay_outcomes(monkeypatch, 2)
+    world.sleep(1)
+    assert len(world.starts) == 2 * count
 
 
 def test_running_job_between_finished_ones_stays_claimed(world: World) -> None:

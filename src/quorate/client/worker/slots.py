@@ -90,9 +90,10 @@ class Slots:
         self._functions: dict[str, Function] = {}
         self._busy = 0
         """The slots that are in use or spoken for. Jobs beyond their function's limit need none yet."""
-        self._slow = 0
+        self._slow = self._isolated = 0
         self._prefetched_bytes = 0
         self._behind_gate = dict.fromkeys(SharedGate, 0)
+        """The jobs that have passed each gate, until their outcomes are written."""
 
     def load(self, activities: Mapping[str, ActivityOptions]) -> None:
         """Set the functions of the code that a child process has loaded."""
@@ -106,7 +107,7 @@ class Slots:
         if isinstance(gate, Function):
             return gate.taken < gate.limit or self._prefetch_cost_us(gate) > 0
         if gate is SharedGate.ISOLATED:
-            return self._behind_gate[gate] < MAX_ISOLATED
+            return self._isolated < MAX_ISOLATED
         rivals = SharedGate.LOST if gate is SharedGate.SUSPECT else SharedGate.SUSPECT
         return gate is not SharedGate.UNKNOWN_FUNCTION and not self._behind_gate[rivals]
 
@@ -177,6 +178,8 @@ class Slots:
             self._busy += change
         if job.is_slow:
             self._slow += change
+        if job.record.isolated:
+            self._isolated += change
 
 
 def _gates_of(record: FunctionRecord, is_last_attempt: bool) -> tuple[SharedGate, ...]:
