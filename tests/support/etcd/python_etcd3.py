@@ -32,9 +32,12 @@ from tests.support.paths import DOCS
 DOCUMENT = DOCS / "reference" / "etcd.md"
 CACHE = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / "quorate-python-etcd3"
 RELEASE = "0.12.0"
-PINS = ("protobuf<3.21", "hypothesis<5", "pytest<8", "pytest-timeout", "tenacity<7", "grpcio", "mock", "six")
+PINS = (
+    *("protobuf<3.21", "hypothesis<5", "pytest<8", "tenacity<7"),
+    *("pytest-timeout", "grpcio", "mock", "six", "setuptools"),
+)
 """The generated messages need protobuf 3, fixtures used with `given` need an old hypothesis, and `Lock` needs an old
-tenacity.
+tenacity. That hypothesis imports distutils, which setuptools provides.
 """
 CLIENT_PORT = 2379
 TEST_TIMEOUT_S = scaled(120)
@@ -46,7 +49,7 @@ def prepare() -> tuple[Path, Path]:
     suite, python = CACHE / f"etcd3-{RELEASE}", CACHE / "environment" / "bin" / "python"
     if not python.exists():
         subprocess.run([sys.executable, "-m", "venv", CACHE / "environment"], check=True)
-        subprocess.run([python, "-m", "pip", "install", "--quiet", *PINS], check=True)
+    subprocess.run([python, "-m", "pip", "install", "--quiet", *PINS], check=True)
     if not suite.exists():
         fetch: list[str | Path] = [python, "-m", "pip", "download", "--quiet", "--no-binary", ":all:", "--no-deps"]
         subprocess.run([*fetch, "--dest", CACHE, f"etcd3=={RELEASE}"], check=True)
@@ -80,6 +83,7 @@ def run_suite(peer: EtcdApiCluster, only: Sequence[str] = ()) -> dict[str, str]:
             check=False,
         )
         (CACHE / f"{peer.name}.log").write_text(finished.stdout)
+        assert report.exists(), f"the suite did not start:\n{finished.stdout}"
         return parse_outcomes(report.read_text())
 
 
