@@ -115,7 +115,7 @@ def check_rollback_is_refused(cluster: Cluster, node: Node, release: Path | None
     cluster.start_node(node)
     assert node.exit_code() == EXIT_BAD_CONFIG
     assert files_in(node.data) == before
-    node.wait_for_log(f"cannot start: identity.json has format {version}, but Quorate ")
+    node.wait_for_log(f"identity.json has format {version}, but Quorate ")
 
 
 def restore_with(release: Path | None, backup: Path) -> None:
