@@ -334,7 +334,8 @@ def test_transfers_stay_atomic_with_faults_at_every_step(tmp_path: Path) -> None
 @pytest.mark.timeout(scaled(1800))
 def test_transfers_stay_atomic_with_mysql(tmp_path: Path) -> None:
     faults = [fault for fault in application_faults() if str(fault.step).startswith("mysql")]
-    faults = random.sample(faults, 50) + SHORT_APPLICATION_FAULTS + SHORT_OPERATOR_FAULTS
+    faults = random.sample(faults, 50) + SHORT_APPLICATION_FAULTS
+    faults += [fault for fault in SHORT_OPERATOR_FAULTS if fault.route != ONLY_MYSQL]  # MySQL skips that prepare.
     faults += [fault for fault in server_faults() if fault.action is Action.KILL_MYSQL]
     faults += [random_fault(Action.KILL_MYSQL, step, ONLY_MYSQL) for step in ("mysql end", ACKNOWLEDGED)]
     with Quorate(tmp_path, nodes=3) as log:
