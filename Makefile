@@ -149,10 +149,17 @@ campaigns: $(VENV)/.stamp-dev compile-simulator
 soak: $(VENV)/.stamp-integration compile compile-simulator
 	$(BIN)/python -m scripts.soak run $(ARGS)
 
+# This test has a step of its own, because it needs conda-forge's build of our Python version for Windows.
+WINE_TEST := tests/project/installation/test_windows.py::test_supported_features_work_under_wine
+
+.PHONY: wine-test
+wine-test: $(VENV)/.stamp-dev $(if $(CI),wine)
+	$(if $(CI),QUORATE_REQUIRE_PROGRAMS=yes) $(PYTEST) -n 0 -m soak $(WINE_TEST) $(ARGS)
+
 .PHONY: soak-tests
-soak-tests: $(VENV)/.stamp-integration compile compile-simulator mysql $(if $(CI),peers wine)
+soak-tests: $(VENV)/.stamp-integration compile compile-simulator mysql $(if $(CI),peers)
 	$(if $(CI),QUORATE_REQUIRE_PROGRAMS=yes) $(PYTEST) -m 'soak or hypothesis' --hypothesis-profile soak \
-		--ignore=tests/deployment --ignore=tests/virtual_machines $(ARGS)
+		--ignore=tests/deployment --ignore=tests/virtual_machines --deselect=$(WINE_TEST) $(ARGS)
 
 .PHONY: virtual-machines
 virtual-machines: $(VENV)/.stamp-dev $(if $(CI),qemu)

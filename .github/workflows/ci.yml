@@ -99,7 +99,7 @@ jobs:
       fail-fast: false
       matrix:
         part:
-          - soak-tests crash leader-stability
+          - soak-tests wine-test crash leader-stability
           - campaigns SEED=0 SEEDS=52
           - campaigns SEED=1000 SEEDS=52
           - mutants ARGS=--minutes=330  # An unfinished search fails, and a new runner cannot resume it.

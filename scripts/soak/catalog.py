@@ -75,6 +75,7 @@ STEPS = (
     Step("crash", "tests", "make crash QUORATE_CRASH_SECONDS=120"),
     Step("compat", "tests", "make integration ARGS=tests/compat"),
     Step("soak-tests", "tests", "make soak-tests"),
+    Step("wine", "tests", "make wine-test"),
     Step("deployment", "tests", "make deployment"),
     Step("virtual-machines", "tests", "make virtual-machines"),
     Step("leader-stability", "plain", "make leader-stability SOAK_MINUTES=30"),
