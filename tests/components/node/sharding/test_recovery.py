@@ -633,10 +633,12 @@ def test_former_replica_is_the_source_if_all_current_ones_are_lost() -> None:
 def test_earlier_replica_ignores_a_snapshot_for_its_successor(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = filled_cluster(4, 2)
     set_replicas(cluster, 1, [1, 2, 3])
-    old = cluster.shard(3, 1).group
+    cluster.sleep(2)
+    stale = max({1, 2, 3} - {cluster.leader_of(1)})  # A leader that ignores the directory would never be replaced.
+    old = cluster.shard(stale, 1).group
     assert isinstance(old, ReplicatedGroup)
-    monkeypatch.setattr(cluster.nodes.nodes[3]._group_manager, "on_directory_changed", lambda: None)
-    set_replicas(cluster, 1, [0, 1, 2])
+    monkeypatch.setattr(cluster.nodes.nodes[stale]._group_manager, "on_directory_changed", lambda: None)
+    set_replicas(cluster, 1, {0, 1, 2, 3} - {stale})
     assert cluster.add(0, cells_of(cluster, 1)[0], 1).problem is None
     set_replicas(cluster, 1, [1, 2, 3])
     leader, index = cluster.leader_of(1), old.applied_index
@@ -646,7 +648,7 @@ def test_earlier_replica_ignores_a_snapshot_for_its_successor(monkeypatch: pytes
     async def send() -> None:
         node.start_snapshots()
         await asyncio.sleep(1)
-        await node.snapshot_transfers.send(old.group_id, SendSnapshot(3, current.leadership.term))
+        await node.snapshot_transfers.send(old.group_id, SendSnapshot(stale, current.leadership.term))
 
     cluster.run(leader, send())
     cluster.sleep(1)
