@@ -386,6 +386,25 @@ def test_suspect_is_not_taken_until_the_result_of_another_lost_job_is_written(
     assert states == ["taken", "taken", *["taken", "deleted"] * 2]
 
 
+def test_suspect_is_taken_after_its_first_claim_has_failed(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    job_ids = world.submit(twice, (0.1,))
+    machine = world.start_worker(concurrency=1)
+    world.simulation.step_while(lambda: not world.starts)
+    machine.pause()
+    commit, failed = ExactlyOnceCommitter.commit, list[object]()
+
+    async def fail_once(self: ExactlyOnceCommitter, changes: Any = (), *rest: Any) -> Any:
+        if not failed and any(b"/taken/" in each.request_put.key for each in changes):
+            failed.append(changes)
+            raise quorate.Unavailable("there is no leader")
+        return await commit(self, changes, *rest)
+
+    monkeypatch.setattr(ExactlyOnceCommitter, "commit", fail_once)
+    world.start_worker(concurrency=1)
+    world.wait_for(job_ids)
+    assert failed and len(world.starts) == 2
+
+
 def test_permanent_error_is_final_if_a_pause_has_let_the_timeout_expire_too(world: World) -> None:
     machine = world.start_worker(concurrency=1)
     (job,) = world.submit(rejected, (0.3,))

@@ -161,7 +161,7 @@ class Slots:
         self._count(job, -1)
 
     def open_gates(self, jobs: Iterable[TakenJob]) -> None:
-        """Forget jobs that the cluster no longer lists as taken. Until then, the worker's death counts against them."""
+        """Stop counting jobs whose claims have ended. Until then, a crash of the worker would cost them an attempt."""
         for job in jobs:
             for gate in job.gates:
                 self._behind_gate[gate] -= 1
