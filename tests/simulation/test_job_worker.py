@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
@@ -165,20 +165,19 @@ class World:
 
         return self.simulation.run(self._machine, submit())
 
-    def start_worker(self, concurrency: int, queues: tuple[str, ...] = ("default",)) -> Machine:
+    def start_worker(
+        self,
+        concurrency: int,
+        queues: tuple[str, ...] = ("default",),
+        functions: Sequence[Callable[..., Any]] = (timed, limited, twice, once, kept, rejected, suppressing),
+    ) -> Machine:
         behavior = ProcessBehavior(on_report=lambda job_id: self.starts.append((job_id, self.simulation.now_s)))
 
         async def post(request: object) -> OutboundResponse:
             raise AssertionError("jobs send no outbound requests")
 
         async def spawn(options: WorkerOptions, pipe: WorkerPipe) -> SimulatedProcess:
-            child = SimulatedProcess(
-                UserCode([timed, limited, twice, once, kept, rejected, suppressing]),
-                behavior,
-                post,
-                options.time_limit_s,
-                pipe,
-            )
+            child = SimulatedProcess(UserCode(functions), behavior, post, options.time_limit_s, pipe)
             self.children.append(child)
             return child
 
@@ -451,6 +450,22 @@ def test_interrupted_single_attempt_becomes_a_dead_letter(world: World) -> None:
     machine.loop.call_soon(world.children[0].kill)
     world.sleep(1)
     assert [change.state for change in world.history(job)] == ["waiting", "taken", "dead"]
+
+
+def test_worker_continues_after_a_job_without_attempts_has_filled_its_slots(world: World) -> None:
+    (exhausted,) = world.submit(once, (0.0,))
+    machine = world.start_worker(concurrency=1)
+    world.simulation.step_while(lambda: not world.starts)
+    machine.pause()
+    machine = world.start_worker(concurrency=1, functions=[limited])  # It does not know that `once` has one attempt.
+    world.sleep(10)
+    assert world.history(exhausted)[-1].state == "waiting"
+    machine.pause()
+    (healthy,) = world.submit(timed, (0.0,))
+    world.start_worker(concurrency=1)
+    world.wait_for([healthy])
+    assert world.history(exhausted)[-1].state == "dead"
+    assert [job for job, _ in world.starts] == [exhausted, healthy]
 
 
 def test_job_that_has_timed_out_stays_claimed_until_it_has_ended(world: World) -> None:

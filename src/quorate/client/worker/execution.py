@@ -127,6 +127,7 @@ class JobRunner:
         if record.attempts >= (options.attempts or inf):  # A worker without the function has counted the last one.
             self._slots.release(job)
             self._report(job, replace(record, error=record.error or WORKER_LOST), None)
+            self._on_change()
             return
         self._slots.start(job, self._loop.time())
         self._pools[pool][job.number] = job
