@@ -14,6 +14,7 @@ from quorate.client.shared.session import open_session
 from quorate.net.wire.etcd.etcd_pb2 import LeaseKeepAliveResponse
 from quorate.simulation import ClientWorld, Simulate
 from quorate.simulation.runner.run import PlanOptions
+from quorate.simulation.workloads.recipes import workload
 from tests.support.simulation import user_code
 from tests.support.simulation.seeds import run_seed
 from tests.support.simulation.user_code import Failed
@@ -29,6 +30,18 @@ def test_recipes_workload_passes() -> None:
     result = run_seed(2, SHORT)
     assert result.violation is None, result.violation
     assert result.coverage["operations"] > 50
+
+
+@pytest.mark.parametrize(
+    ("clients_s", "inspection_s", "check"), [(30, 30, None), (50, 0, "liveness"), (0, 50, "liveness")]
+)
+def test_clients_and_final_inspection_have_separate_time_limits(
+    monkeypatch: pytest.MonkeyPatch, clients_s: float, inspection_s: float, check: str | None
+) -> None:
+    monkeypatch.setattr(workload, "_check_liveness", lambda actor: asyncio.sleep(clients_s))
+    monkeypatch.setattr(workload, "check_final_state", lambda shared, world: asyncio.sleep(inspection_s))
+    result = run_seed(0, PlanOptions(service="recipes", clients=1, duration_s=1, faults=()))
+    assert (result.violation and result.violation.check) == check
 
 
 async def _count_restarts(world: ClientWorld) -> None:

@@ -143,4 +143,10 @@ def create_scenario(workload: Workload) -> Scenario:
     """Return a scenario that tests `quorate.AsyncClient` and its recipes against nodes that serve the etcd API."""
     plan = workload.plan
     shared = SharedState(pause_s=plan.clients / plan.operations_per_s, client_count=len(workload.client_numbers))
-    return Scenario(partial(run_client, shared), partial(check_final_state, shared), probe=probe_etcd)
+    return Scenario(
+        partial(run_client, shared),
+        partial(check_final_state, shared),
+        probe=probe_etcd,
+        # The final inspection needs its own time limit, because its writes take over a minute on the slowest disks.
+        count_finished_work=lambda: int(len(shared.finished_clients) == shared.client_count),
+    )
