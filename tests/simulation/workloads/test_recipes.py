@@ -14,7 +14,8 @@ from quorate.client.shared.session import open_session
 from quorate.net.wire.etcd.etcd_pb2 import LeaseKeepAliveResponse
 from quorate.simulation import ClientWorld, Simulate
 from quorate.simulation.runner.run import PlanOptions
-from quorate.simulation.workloads.recipes import workload
+from quorate.simulation.workloads.recipes import counters, queues, workload
+from quorate.simulation.workloads.zookeeper.workload import ZooKeeperClients
 from tests.support.simulation import user_code
 from tests.support.simulation.seeds import run_seed
 from tests.support.simulation.user_code import Failed
@@ -42,6 +43,34 @@ def test_clients_and_final_inspection_have_separate_time_limits(
     monkeypatch.setattr(workload, "check_final_state", lambda shared, world: asyncio.sleep(inspection_s))
     result = run_seed(0, PlanOptions(service="recipes", clients=1, duration_s=1, faults=()))
     assert (result.violation and result.violation.check) == check
+
+
+@pytest.mark.parametrize(("numbers", "check"), [((-1, -2), None), ((-1, -1), "liveness")])
+def test_time_limit_of_inspection_restarts_after_each_distinct_job_and_after_the_queue(
+    monkeypatch: pytest.MonkeyPatch, numbers: tuple[int, ...], check: str | None
+) -> None:
+    async def drain(jobs: queues.JobObservations, *_: object) -> None:
+        for number in numbers:
+            jobs.completing[number] = None
+            await asyncio.sleep(30)
+
+    monkeypatch.setattr(queues, "drain_and_check", drain)
+    monkeypatch.setattr(counters, "check_counter", lambda *_: asyncio.sleep(30))
+    result = run_seed(0, PlanOptions(service="recipes", clients=1, duration_s=1, faults=()))
+    assert (result.violation and result.violation.check) == check
+
+
+def test_inspection_does_not_extend_time_limit_of_another_service(monkeypatch: pytest.MonkeyPatch) -> None:
+    run_client = ZooKeeperClients.run_client
+
+    async def finish_late(clients: ZooKeeperClients, world: ClientWorld) -> None:
+        await run_client(clients, world)
+        await asyncio.sleep(50)
+
+    monkeypatch.setattr(ZooKeeperClients, "run_client", finish_late)
+    monkeypatch.setattr(workload, "_check_liveness", lambda actor: asyncio.sleep(30))
+    result = run_seed(0, PlanOptions(service="zookeeper,recipes", clients=2, duration_s=1, faults=()))
+    assert result.violation is not None and "all clients to finish" in str(result.violation)
 
 
 async def _count_restarts(world: ClientWorld) -> None:

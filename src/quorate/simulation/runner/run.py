@@ -544,8 +544,7 @@ class _Run:
                 workload.stop()
             if self._has_tasks:
                 self._world.shards.synchronize_clocks()
-            while not all(map(Workload.is_done, workloads)):
-                self._wait_for_finished_work(FINISH_TIMEOUT_S + grace_s)
+            self._wait_for_workloads(FINISH_TIMEOUT_S + grace_s)
             self._settle()
             for workload in workloads:
                 for violation in workload.violations():
@@ -558,14 +557,22 @@ class _Run:
         except DeadlockError as error:
             raise Violation("deadlock", str(error)) from error
 
-    def _wait_for_finished_work(self, timeout_s: float) -> None:
-        """Wait until all clients have finished, or until a `Scenario.count_finished_work` grows."""
-        workloads = self._workloads
-        count = sum(map(Workload.count_finished_work, workloads))
+    def _wait_for_workloads(self, timeout_s: float) -> None:
+        """Wait until all clients have finished. A workload's limit restarts when its `count_finished_work` grows."""
+        workloads, counted_s = self._workloads, dict[tuple[Workload, int], float]()
+
+        def find_oldest_progress_s() -> float:
+            return min(
+                counted_s.setdefault((workload, workload.count_finished_work()), self.simulation.now_s)
+                for workload in workloads
+                if not workload.is_done()
+            )
+
         self._wait_for(
-            lambda: all(map(Workload.is_done, workloads)) or sum(map(Workload.count_finished_work, workloads)) > count,
+            lambda: all(map(Workload.is_done, workloads)),
             timeout_s,
             "all clients to finish",
+            find_start_s=find_oldest_progress_s,
         )
 
     def _run_outages(self) -> None:
@@ -623,14 +630,22 @@ class _Run:
                     self._on_violation(Violation("false corruption alarm", text))
 
     def _wait_for(
-        self, condition: Callable[[], bool], timeout_s: float, description: str, check: str = "liveness"
+        self,
+        condition: Callable[[], bool],
+        timeout_s: float,
+        description: str,
+        check: str = "liveness",
+        find_start_s: Callable[[], float] | None = None,
     ) -> None:
-        """Run the simulation until `condition` holds, or raise a violation of `check` after `timeout_s`."""
+        """Run the simulation until `condition` holds, or raise a violation of `check` after `timeout_s`.
+
+        The time counts from this call, or else from the latest result of `find_start_s`.
+        """
         if self._has_slow_disks:
             timeout_s *= SLOW_DISK_TIMEOUT_FACTOR
-        deadline_s = self.simulation.now_s + timeout_s
+        called_s = self.simulation.now_s
         while not condition():
-            if self.simulation.now_s >= deadline_s:
+            if self.simulation.now_s >= (find_start_s() if find_start_s else called_s) + timeout_s:
                 raise Violation(
                     check,
                     f"timed out after {timeout_s:.0f} s waiting for {description} after the faults ended: "

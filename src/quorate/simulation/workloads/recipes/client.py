@@ -29,6 +29,8 @@ class SharedState:
     client_count: int
     finished_clients: dict[int, None] = field(default_factory=dict)
     """The clients that have completed all their work."""
+    is_queue_checked: bool = False
+    """Whether the final inspection has finished with the queue."""
     _histories: dict[object, Any] = field(default_factory=dict)
     _resources: dict[str, FencedResource] = field(default_factory=dict)
 

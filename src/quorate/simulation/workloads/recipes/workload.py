@@ -136,7 +136,18 @@ async def check_final_state(shared: SharedState, world: ClientWorld) -> None:
                 return
             await asyncio.sleep(POLL_INTERVAL_S)
         await queues.drain_and_check(shared.history(queues.JobObservations), world, client)
+        shared.is_queue_checked = True
         await counters.check_counter(shared.history(counters.CounterHistory), world, client)
+
+
+def _count_inspected(shared: SharedState) -> int:
+    """Count the steps of the final inspection, which together take minutes on the slowest disks.
+
+    Its start, each distinct job and the end of the queue's check count. A job that is delivered forever counts once.
+    """
+    if len(shared.finished_clients) < shared.client_count:
+        return 0
+    return 1 + len(shared.history(queues.JobObservations).completing) + shared.is_queue_checked
 
 
 def create_scenario(workload: Workload) -> Scenario:
@@ -147,6 +158,5 @@ def create_scenario(workload: Workload) -> Scenario:
         partial(run_client, shared),
         partial(check_final_state, shared),
         probe=probe_etcd,
-        # The final inspection needs its own time limit, because its writes take over a minute on the slowest disks.
-        count_finished_work=lambda: int(len(shared.finished_clients) == shared.client_count),
+        count_finished_work=partial(_count_inspected, shared),
     )
