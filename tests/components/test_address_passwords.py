@@ -169,6 +169,7 @@ def no_network(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(socket.socket, "connect", refuse)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     # The SQL drivers are installed only for the integration tests.
     "name",

@@ -49,6 +49,7 @@ def test_archives_are_as_they_were_first_committed() -> None:
     assert {path: git("hash-object", path).strip() for path in first_blobs if (ROOT / path).exists()} == first_blobs
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", PINNED)
 def test_every_frozen_backup_can_be_restored(name: str, tmp_path: Path) -> None:
     """Fails if `FIRST` rises without a conversion of the formats below it."""

@@ -84,6 +84,7 @@ def test_catalog_has_enough_distinct_seeds_and_names_existing_files() -> None:
     assert all((ROOT / "tests/compat" / file).exists() for _, _, file in OUTSIDE_SUITES)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("target", ["soak-tests", "deployment"])
 def test_step_installs_its_programs_without_the_earlier_steps(target: str) -> None:
     commands = subprocess.check_output([require_program("make"), "--dry-run", target, "CI=yes"], cwd=ROOT, text=True)

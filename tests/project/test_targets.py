@@ -12,6 +12,8 @@ import pytest
 from tests.support.paths import ROOT
 from tests.support.targets import summarize_skips
 
+pytestmark = pytest.mark.integration
+
 NEEDS_MISSING_PROGRAM = """
 import pytest
 
@@ -74,7 +76,6 @@ def test_time_limit_is_scaled(tmp_path: Path) -> None:
     assert "1 passed" in run_pytest(tmp_path, source, 'QUORATE_TEST_TIME_SCALE=2.5 "$@" -p timeout')
 
 
-@pytest.mark.integration
 def test_recorded_cpu_time_includes_a_child_that_still_runs(tmp_path: Path) -> None:
     run_pytest(tmp_path, LEAVES_A_BUSY_CHILD, '"$@" -p tests.support.durations --durations-file=costs.tsv')
     _, (cpu_s, _, test), _ = (line.split("\t") for line in (tmp_path / "costs.tsv").read_text().splitlines())

@@ -38,6 +38,8 @@ from quorate.simulation.runtime.scheduler import Simulation
 from quorate.simulation.workloads.etcd.observed_store import make_observed_etcd
 from quorate.simulation.workloads.objects.worker_process import ProcessBehavior, SimulatedProcess, current_process
 
+pytestmark = pytest.mark.integration
+
 WRITE_S = 0.005
 """A write takes less than this in the simulated cluster."""
 

@@ -34,6 +34,8 @@ from quorate.simulation.harness.cluster import (
 )
 from quorate.simulation.runtime.scheduler import Simulation
 
+pytestmark = pytest.mark.integration
+
 T = TypeVar("T")
 ETCD = create_service(EtcdConfig())
 PROTOCOLS = ("raft", "paxos", "zab")
@@ -234,7 +236,6 @@ def count_round_trips(cluster: Cluster, holder: Lock, waiter: Lock) -> float:
     return elapsed_s / ROUND_TRIP_S
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 @pytest.mark.parametrize(
     ("create_holder", "create_waiter"),
@@ -514,7 +515,6 @@ def test_claim_is_withdrawn_when_an_rpc_and_its_retry_are_cancelled(cluster: Clu
 # --- semaphores and queues -------------------------------------------------------------------
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(3))
 def test_semaphore_grants_exactly_the_claims_within_their_limit(cluster: Cluster, seed: int) -> None:
     random, clients = Random(seed), [cluster.client(host) for host in cluster.hosts]
@@ -534,7 +534,6 @@ def test_semaphore_grants_exactly_the_claims_within_their_limit(cluster: Cluster
         task.cancel()
 
 
-@pytest.mark.integration
 def test_disconnected_waiter_occupies_only_its_own_permit(cluster: Cluster) -> None:
     absent, client = cluster.client(cluster.leader), cluster.client(cluster.leader)
     holders = [hold(cluster, lambda *_: client.semaphore("name", limit=2).permit()) for _ in range(2)]
@@ -547,7 +546,6 @@ def test_disconnected_waiter_occupies_only_its_own_permit(cluster: Cluster) -> N
     assert first.result() < second.result()
 
 
-@pytest.mark.integration
 def test_slow_promotion_of_due_jobs_is_not_reported_as_an_outage(cluster: Cluster) -> None:
     queue = cluster.client(cluster.follower).queue("name")
     queue._policy._wall_clock = lambda: cluster.simulation.now_s
@@ -558,7 +556,6 @@ def test_slow_promotion_of_due_jobs_is_not_reported_as_an_outage(cluster: Cluste
     assert cluster.run(queue._next_job(timeout=0)).value == "urgent"
 
 
-@pytest.mark.integration
 def test_get_obeys_its_timeout_and_the_priorities_of_many_due_jobs(cluster: Cluster) -> None:
     queue = cluster.client(cluster.follower).queue("name")
     queue._policy._wall_clock = lambda: cluster.simulation.now_s
@@ -572,7 +569,6 @@ def test_get_obeys_its_timeout_and_the_priorities_of_many_due_jobs(cluster: Clus
         assert cluster.simulation.now_s - started_s < 1.25
 
 
-@pytest.mark.integration
 def test_distant_worker_gets_jobs_beside_faster_ones(cluster: Cluster) -> None:
     near, far = (cluster.client(host).queue("name") for host in (cluster.leader, cluster.follower))
     cluster.run(near.put_many(range(3000)))
@@ -589,7 +585,6 @@ def test_distant_worker_gets_jobs_beside_faster_ones(cluster: Cluster) -> None:
     working.cancel()
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("burst_size", [48, 96])
 def test_distant_worker_overtakes_no_job_at_the_end_of_a_burst(cluster: Cluster, burst_size: int) -> None:
     near, far = (cluster.client(host).queue("name") for host in (cluster.leader, cluster.follower))

@@ -22,6 +22,8 @@ from quorate.simulation.runtime.scheduler import Simulation
 from quorate.simulation.workloads.twophase.database import Database, ModelParticipant
 from quorate.twophase import AsyncGlobalTransaction, AsyncTransactionManager, Outcome, TransactionAborted
 
+pytestmark = pytest.mark.integration
+
 T = TypeVar("T")
 PREFIX = "quorate/twophase/shop/"
 

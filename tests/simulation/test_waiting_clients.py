@@ -21,6 +21,8 @@ from quorate.services.etcd.service import create_service
 from quorate.simulation.harness.cluster import CLIENT_PORT, ClusterSettings, SimulatedCluster, client_host, node_host
 from quorate.simulation.runtime.scheduler import Simulation
 
+pytestmark = pytest.mark.integration
+
 T = TypeVar("T")
 NODES = range(3)
 

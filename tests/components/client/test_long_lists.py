@@ -16,6 +16,8 @@ from quorate.client.twophase.decision_log import PAGE_KEYS, DecisionLog
 from quorate.client.zookeeper.kv_adapter import READ_BATCH_SIZE, ZooKeeperKVClient
 from tests.support.client.recipe_helpers import TIMEOUT_S, revoke_session
 
+pytestmark = pytest.mark.integration
+
 LONG = 1_050
 
 

@@ -63,6 +63,7 @@ def english_in(value: object) -> set[str]:
     return set()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", DEMO_NAMES)
 def test_every_step_of_a_scenario_is_in_chinese(name: str) -> None:
     for broken in (False, True):

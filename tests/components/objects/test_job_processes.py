@@ -30,7 +30,7 @@ from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
 from tests.support.process_state import has_exited
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.integration]
 
 P = ParamSpec("P")
 

@@ -267,6 +267,7 @@ class Worker:
         self._executor.handle(CallBatch(1, ObjectName("store", "b"), 0, None, (Call(method, b"{}"),), 0))
 
 
+@pytest.mark.integration
 @given(st.lists(st.lists(st.sampled_from(OPERATIONS), min_size=1, max_size=3), max_size=6))
 def test_cached_object_behaves_like_one_that_is_decoded_for_each_call(batches: list[list[Any]]) -> None:
     cached, plain = Worker(uses_cache=True), Worker(uses_cache=False)

@@ -403,6 +403,7 @@ def test_slow_method_does_not_block_other_calls(tmp_path: Path) -> None:
     assert [*responses()] == [2, 4, 6]
 
 
+@pytest.mark.integration
 def test_memory_limit_holds_if_the_kernel_refuses_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """This imitates macOS."""
     (tmp_path / "sitecustomize.py").write_text("""

@@ -15,6 +15,8 @@ from quorate.storage.datadir.metadata import Identity
 from quorate.storage.disk.posix import PosixDisk
 from tests.support.helm import CHART
 
+pytestmark = pytest.mark.integration
+
 
 class RefusedError(Exception):
     """The script has not started its program."""

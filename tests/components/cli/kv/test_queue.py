@@ -240,6 +240,7 @@ def test_purge_skips_a_job_that_is_taken_meanwhile_and_reports_an_outage(
     assert (jobs[0].status(), operator.queue.counts()) == ("running", (2, 0, 1, 0))
 
 
+@pytest.mark.integration
 def test_purge_frees_a_full_quota() -> None:
     with quorate.Server(settings={"limits.quota_bytes": 1 << 20}) as server, quorate.Client(server.address) as client:
         operator, jobs = Operator(server, client), list[quorate.JobHandle[None]]()
@@ -365,6 +366,7 @@ def test_text_of_jobs_cannot_control_the_terminal(operator: Operator) -> None:
     assert operator.json("dead", "q")["jobs"][0]["value"] == text
 
 
+@pytest.mark.integration
 def test_role_for_one_queue_is_enough() -> None:
     async def add_users(etcd: EtcdClient) -> None:
         permission = pb.Permission(key=b"quorate/queues/a%2Fb/", range_end=b"quorate/queues/a%2Fb0")

@@ -105,6 +105,7 @@ def test_reshard_follows_the_same_one_that_started_after_its_listing(
     assert shard("reshard", "--shards", "3").stdout.endswith("the cluster has 3 shards\n")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("are_disks_full", [False, pytest.param(True, marks=pytest.mark.integration)])
 def test_waiting_reshard_is_cancelled(
     are_disks_full: bool, cluster: ObjectsCluster, shard: Shard, monkeypatch: pytest.MonkeyPatch

@@ -31,6 +31,7 @@ def test_each_call_holds_the_lock_and_releases_it(address: str) -> None:
         assert divide(divisor=2) == 3 and divide.__doc__ == "Divide."
 
 
+@pytest.mark.integration
 def test_threads_hold_shared_locks_together(address: str) -> None:
     both_inside = threading.Barrier(2, timeout=TIMEOUT_S)
     with quorate.Client(address) as client:

@@ -78,6 +78,7 @@ def test_idle_client_reconnects_automatically(address: str) -> None:
     asyncio.run(asyncio.wait_for(main(), TIMEOUT_S))
 
 
+@pytest.mark.integration
 def test_watch_misses_no_events_after_early_progress_and_reconnect(address: str) -> None:
     """etcd responds to a progress request while the watch is still catching up. Quorate waits for the watch."""
 

@@ -93,6 +93,7 @@ def test_calls_and_watches_over_tls(secure_address: str, certificates: Certifica
     run(build, main())
 
 
+@pytest.mark.integration
 def test_timeout_error_reports_untrusted_certificate(secure_address: str, certificates: Certificates) -> None:
     async def main() -> None:
         tls = client_context(certificates, "theirs", "client-of-ours")

@@ -102,6 +102,7 @@ def test_concurrent_puts_follow_the_jobs_of_each_priority(address: str) -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.integration
 def test_put_follows_a_restore_that_lowers_the_revision(tmp_path: Path) -> None:
     data, backup = tmp_path / "data", tmp_path / "backup"
     with quorate.Server(data) as server:
@@ -144,6 +145,7 @@ def test_take_notices_a_change_since_its_last_read(
     assert take(queue, 2) == ([4, 5] if change == "taken" else ["early", 3])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(3))
 def test_random_calls_of_several_clients_match_a_sequential_queue(
     connect: Callable[[], quorate.Queue], clock: Clock, seed: int

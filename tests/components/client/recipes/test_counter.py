@@ -137,6 +137,7 @@ def test_tickets_of_dead_clients_are_passed_and_removed(address: str) -> None:
         assert [*client.scan("quorate/counters/stalled/")] == []
 
 
+@pytest.mark.integration
 def test_add_that_always_conflicts_is_refused_at_its_timeout(
     quorate_server: quorate.Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -132,6 +132,7 @@ def test_headroom_of_a_lowered_quota_is_proportional_to_the_data() -> None:
     assert harness.write(txn(move(b"job", b"taken"))) and not harness.write(txn(put(b"new")))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", ["leased keys", "larger values"])
 def test_restarts_do_not_let_small_writes_multiply_the_data(kind: str) -> None:
     harness = QuotaHarness(100 * QUOTA_BYTES)
